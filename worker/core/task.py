@@ -28,7 +28,7 @@ from skep.domain.rows.states import (
     order,
 )
 from skep.domain.tasktext import Text, join_text
-from skep.worker.core import addresses, copies, listening, stopping
+from skep.worker.core import addresses, listening, stopping
 from skep.worker.core.calls import CHECK_CALLS, Calls
 from skep.worker.core.checks import TaskChecks
 from skep.worker.core.events import (
@@ -226,7 +226,7 @@ class TaskMachine:
         The changes also apply to a shutdown in progress. The rest of an assignment is immutable.
         """
         self.assignment = stopping.with_volumes_of(self.assignment, assignment)
-        previous, self.assignment = self.assignment, copies.merge(self.assignment, assignment)
+        previous, self.assignment = self.assignment, _merge_copies(self.assignment, assignment)
         if self.assignment is not previous and self.status.reason is TaskReason.BLOCKED:
             for call in [call for call in _STOP_CAUSE_BY_CALL if call in self._calls.due]:
                 self._schedule(at, call, 0.0)
@@ -886,3 +886,17 @@ class TaskMachine:
         assert is_waiting or self.group.awaits_dependents or self._calls.are_pending, history
         is_needed = not self._is_unneeded() or self.is_forgotten
         assert is_needed or self._calls.are_pending, history
+
+
+def _merge_copies(assignment: Assignment, latest: Assignment) -> Assignment:
+    """Return `assignment` with the copies and shipments of `latest`, or itself if they are equal.
+
+    An expectation is never dropped. The leader stops listing a copy when it is lost, and the task
+    would then create an empty volume in its place.
+    """
+    if latest.shipments != assignment.shipments:
+        assignment = replace(assignment, shipments=latest.shipments)
+    if latest.copies == assignment.copies:
+        return assignment
+    copies = tuple({copy.name: copy for copy in (*assignment.copies, *latest.copies)}.values())
+    return assignment if copies == assignment.copies else replace(assignment, copies=copies)

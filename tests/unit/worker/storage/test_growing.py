@@ -11,7 +11,7 @@ import pytest
 from skep.domain.base import NodeId
 from skep.domain.rows.pool import Brick, StorageDirective
 from skep.errors import Retryable
-from skep.worker.storage.adapters import brick, gluster
+from skep.worker.storage.adapters import gluster
 from skep.worker.storage.core.gluster import ACCUSATION, VolumeInfo, is_behind, next_command
 
 pytestmark = pytest.mark.host("root")
@@ -85,14 +85,14 @@ def test_only_surviving_bricks_accuse_and_only_new_bricks_are_accused(
         node_ids = list(step.lower())
         # The second call simulates an agent restart.
         for _ in range(2):
-            accused += brick.accuse_new_replicas(
+            accused += gluster.accuse_new_replicas(
                 tmp_path,
                 tmp_path / "copies",
                 node_ids,
                 node_ids.index("a"),
                 is_applied=step.isupper(),
             )
-    assert brick.find_behind(tmp_path, range(3)) == tuple(accused) == behind
+    assert gluster.find_behind(tmp_path, range(3)) == tuple(accused) == behind
 
 
 def test_heal_progress_during_check_is_detected(
@@ -101,7 +101,7 @@ def test_heal_progress_during_check_is_detected(
     os.setxattr(make_brick(tmp_path), ACCUSATION.format(1), b"\1")
     listings = iter([[str(uuid4())], [str(UUID(int=1))]])
     monkeypatch.setattr(os, "listdir", lambda _: next(listings))
-    assert brick.find_behind(tmp_path, (1, 2)) == (1,)
+    assert gluster.find_behind(tmp_path, (1, 2)) == (1,)
 
 
 def test_granular_healing_is_turned_off() -> None:

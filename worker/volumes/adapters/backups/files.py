@@ -7,6 +7,9 @@ is such a file, or any doubt, the next backup reads everything.
 
 The files that dumps stand for are left out of a backup, and out of its restore. Their paths are
 relative to the volume, as in `BackupJob.emptied_paths`.
+
+A backup is rejected if it has a file that some supported version of restic cannot reproduce. What
+the other files require of a node is recorded in the snapshot's tags, and checked by the restore.
 """
 
 from __future__ import annotations
@@ -17,10 +20,13 @@ import os
 import posixpath
 import re
 import stat
+import struct
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -28,7 +34,7 @@ from skep.domain.messages.backups import BackupResult
 from skep.errors import Rejected
 from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic, Volume
-from skep.runtime.beneath import open_beneath, walk_beneath
+from skep.runtime.beneath import Entry, open_beneath, walk_beneath
 from skep.runtime.confinement.grant import Grant, confine, locate_volume
 from skep.runtime.space import SpaceGuard
 from skep.worker.core.archives import (
@@ -39,8 +45,8 @@ from skep.worker.core.archives import (
     ArchiveChecker,
 )
 from skep.worker.storage.adapters.directories import RESTORE_WORKSPACE
-from skep.worker.volumes.adapters.backups import attributes, staging
-from skep.worker.volumes.adapters.backups.staging import Workspace
+from skep.worker.volumes.adapters.backups import staging
+from skep.worker.volumes.adapters.backups.staging import Workspace, apply_attributes, read_xattrs
 from skep.worker.volumes.core.jobs import Job, Location, SaveFiles, Stage
 
 # These update timestamps as described above, using this node's clock.
@@ -56,6 +62,37 @@ _STEP_BYTES = 16 * 1024
 # No archive uses this mode, so it shows whether the archive has an entry for its root.
 _UNSET_MODE = 0o1700
 
+_SPARSE = "sparse"
+_ALLOCATED, _ENTRIES = "allocated=", "entries="
+"""The prefixes of the tags with the bytes and inodes that the files take on disk."""
+_OWNERS = "multiple-owners"
+_READ_ONLY_XATTRS = "read-only-xattrs"
+_LARGE_XATTRS = "large-xattrs"
+_TRUSTED_XATTRS, _SECURITY_XATTRS, _LABELS = "trusted-xattrs", "security-xattrs", "selinux-labels"
+# Smaller holes are not worth a second pass.
+_HOLE_BYTES = 1 << 20
+# ext4 stores a file's attributes in one block.
+_BLOCK_BYTES = 4096
+_TAGS_BY_PREFIX = {
+    "user.": "user-xattrs",
+    "trusted.": _TRUSTED_XATTRS,
+    "security.": _SECURITY_XATTRS,
+    "security.capability": "capabilities",
+    "system.posix_acl_": "acls",
+}
+# In the kernel's format: version 2, and read access for the owner, the group, the mask and others.
+_ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", tag, 4, -1) for tag in (1, 4, 16, 32))
+_NO_CAPABILITIES = struct.pack("<I16x", 0x02000000)
+# For each tag, a description and an attribute that the file system must accept.
+_PROBES = {
+    "user-xattrs": ("extended attributes", "user.skep", b"1"),
+    _TRUSTED_XATTRS: ("trusted extended attributes", "trusted.skep", b"1"),
+    _SECURITY_XATTRS: ("security attributes", "security.skep", b"1"),
+    "capabilities": ("capabilities", "security.capability", _NO_CAPABILITIES),
+    "acls": ("ACLs", "system.posix_acl_access", _ACL),
+    _LARGE_XATTRS: ("large extended attributes", "user.skep", bytes(_BLOCK_BYTES)),
+}
+
 
 async def save(
     job: Job, location: Location, action: SaveFiles, workspace: Workspace
@@ -70,7 +107,7 @@ async def save(
     period_ns = _prepare_change_detection(period_file, action.snapshot_id, directory)
     excluded = RESTORE_WORKSPACE if workspace.is_in_volume else ""
     _reject_links(action, directory)
-    inventory = attributes.scan(
+    inventory = _scan(
         directory, lambda entry: entry == excluded or _is_omitted(action, entry), period_ns
     )
     if inventory.entry_count == 0 and (location.is_external or action.expects_files):
@@ -79,7 +116,7 @@ async def save(
             "write a non-empty file to it"
         )
     restic = create_restic(job)
-    volume = Volume(directory, attributes.needs_privileges(inventory.tags, to_set=False))
+    volume = Volume(directory, _needs_privileges(inventory.tags, to_set=False))
 
     async def run(parent: str) -> str:
         source = Path(locate_volume(directory))
@@ -121,13 +158,13 @@ async def inspect(job: Job, action: Stage, directory: str) -> Snapshot:
         await restic.read_back(action.snapshot_id)
         raise Rejected("the snapshot's tags could not be read; try again")
     tags = snapshots[0].tags
-    attributes.check_support(directory, tags, version)
-    is_sparse, can_skip_holes = attributes.SPARSE in tags, version >= (0, 15)
-    size_bytes = attributes.read_count(tags, attributes.ALLOCATED) or action.size_bytes
+    _check_support(directory, tags, version)
+    is_sparse, can_skip_holes = _SPARSE in tags, version >= (0, 15)
+    size_bytes = _read_count(tags, _ALLOCATED) or action.size_bytes
     if action.is_dump or (is_sparse and not can_skip_holes):
         size_bytes = max(size_bytes, action.size_bytes)
-    inodes = attributes.read_count(tags, attributes.ENTRIES)
-    is_privileged = attributes.needs_privileges(tags, to_set=True)
+    inodes = _read_count(tags, _ENTRIES)
+    is_privileged = _needs_privileges(tags, to_set=True)
     return Snapshot(restic, size_bytes, inodes, is_sparse, can_skip_holes, is_privileged)
 
 
@@ -150,7 +187,7 @@ async def extract(action: Stage, snapshot: Snapshot, guard: SpaceGuard) -> None:
         restoring.cancel()
         await asyncio.gather(restoring, return_exceptions=True)
     if snapshot.is_sparse and not snapshot.can_skip_holes:
-        attributes.dig_holes(directory)
+        _dig_holes(directory)
     for name in os.listdir(directory) if action.emptied_paths else ():
         with open_beneath(directory, name) as volume:
             _truncate_files(action, volume)
@@ -163,7 +200,7 @@ def create_restic(job: Job) -> Restic:
     return Restic(job.repository)
 
 
-def _check_not_removed(workspace: Workspace, directory: str, before: attributes.Inventory) -> None:
+def _check_not_removed(workspace: Workspace, directory: str, before: _Inventory) -> None:
     """Reject the loss of the whole volume, which restic treats like any deleted files."""
     with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
         is_emptied = before.entry_count > 0 and next(entries, None) is None
@@ -315,3 +352,171 @@ def _read_first_line(stream: IO[bytes]) -> str:
     while stream.read(READ_BYTES):
         pass
     return line.decode(errors="replace").strip()
+
+
+@dataclass
+class _Inventory:
+    """A summary of a directory tree."""
+
+    entry_count: int = 0
+    file_count: int = 0
+    size_bytes: int = 0
+    allocated_bytes: int = 0
+    """The space that a restore needs, if it preserves holes."""
+    tags: set[str] = field(default_factory=set)
+    has_changes_in_period: bool = False
+    """Whether some file last changed during the period that was passed to `_scan`."""
+
+
+def _scan(directory: str, is_excluded: Callable[[str], bool], period_ns: range) -> _Inventory:
+    """Summarize a volume without the relative paths that `is_excluded` selects.
+
+    Raises:
+        Rejected: A file could not be restored as it is.
+        OSError: The tree cannot be read.
+    """
+    root = os.stat(directory)
+    inventory = _Inventory(tags=_find_xattr_tags(read_xattrs(directory), root))
+    inventory.tags |= _find_label_tag(directory, follow_symlinks=True)
+    groups = {root.st_gid, *((os.getegid(), *os.getgroups()) if os.geteuid() else ())}
+    for entry in walk_beneath(directory, is_excluded):
+        status = entry.status
+        inventory.entry_count += 1
+        inventory.allocated_bytes += _estimate_allocation(status)
+        if stat.S_ISSOCK(status.st_mode):
+            continue
+        with contextlib.suppress(FileNotFoundError):
+            xattrs = read_xattrs(_path_of(entry))
+            _check_entry(directory, entry, xattrs)
+            inventory.tags |= _find_xattr_tags(xattrs, status)
+            if _LABELS not in inventory.tags:
+                inventory.tags |= _find_label_tag(_path_of(entry), follow_symlinks=False)
+        if status.st_uid != root.st_uid or status.st_gid not in groups:
+            inventory.tags.add(_OWNERS)
+        if stat.S_ISREG(status.st_mode):
+            inventory.file_count += 1
+            inventory.size_bytes += status.st_size
+            inventory.has_changes_in_period |= status.st_ctime_ns in period_ns
+            if status.st_size - status.st_blocks * 512 >= _HOLE_BYTES:
+                inventory.tags.add(_SPARSE)
+    inventory.tags |= {
+        f"{_ALLOCATED}{inventory.allocated_bytes}",
+        f"{_ENTRIES}{inventory.entry_count}",
+    }
+    return inventory
+
+
+def _needs_privileges(tags: Collection[str], *, to_set: bool) -> bool:
+    """Return whether reading, or setting, the attributes of a snapshot requires CAP_SYS_ADMIN."""
+    privileged = (_TRUSTED_XATTRS, *((_SECURITY_XATTRS, _LABELS) if to_set else ()))
+    return any(tag in tags for tag in privileged)
+
+
+def _find_label_tag(path: str, *, follow_symlinks: bool) -> set[str]:
+    """To a node without SELinux, a label is a security attribute like any other."""
+    try:
+        os.getxattr(path, "security.selinux", follow_symlinks=follow_symlinks)
+    except OSError:
+        return set()
+    return {_LABELS}
+
+
+def _read_count(tags: Collection[str], prefix: str) -> int:
+    """Return the number in the tag with a prefix, or 0 if there is none."""
+    matches = (re.fullmatch(f"{prefix}([0-9]{{1,18}})", tag) for tag in tags)
+    return max((int(match[1]) for match in matches if match), default=0)
+
+
+def _estimate_allocation(status: os.stat_result) -> int:
+    used_bytes = status.st_blocks * 512
+    if not stat.S_ISREG(status.st_mode):
+        return used_bytes
+    # The target may not compress or inline files, as this file system may do.
+    if status.st_size - used_bytes < _HOLE_BYTES:
+        used_bytes = status.st_size + -status.st_size % _BLOCK_BYTES
+    return used_bytes // max(status.st_nlink, 1)
+
+
+def _check_support(directory: str, tags: Collection[str], version: tuple[int, ...]) -> None:
+    """Raise Rejected unless restic `version` can restore a snapshot with `tags` in `directory`."""
+    if os.geteuid() != 0 and _OWNERS in tags:
+        raise Rejected(
+            "the backup has files of several owners; restore it on a node whose agent runs as root"
+        )
+    if os.geteuid() != 0 and _READ_ONLY_XATTRS in tags and version < (0, 18):
+        raise Rejected(
+            "the backup has read-only files with extended attributes; install restic 0.18 or "
+            "later, or restore it on a node whose agent runs as root"
+        )
+    for tag in sorted(_PROBES.keys() & tags):
+        description, name, value = _PROBES[tag]
+        # GlusterFS cannot set attributes on an unlinked file.
+        with tempfile.NamedTemporaryFile(dir=directory) as file:
+            try:
+                os.setxattr(file.fileno(), name, value)
+                os.getxattr(file.fileno(), name)
+            except OSError as error:
+                raise Rejected(
+                    f"the backup has files with {description}, which this node cannot set in the "
+                    f"volume ({error.strerror}); restore it to another volume or node"
+                ) from None
+
+
+def _dig_holes(directory: str) -> None:
+    """Deallocate the zeros in large files, where possible. Raises OSError on failure."""
+    for entry in walk_beneath(directory):
+        if entry.status.st_size < _HOLE_BYTES:
+            continue
+        fd = os.open(entry.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=entry.parent_fd)
+        try:
+            path, status = f"/proc/self/fd/{fd}", os.fstat(fd)
+            if stat.S_ISREG(status.st_mode):
+                xattrs = read_xattrs(path, follow_symlinks=True)
+                command = ("fallocate", "--dig-holes", path)
+                subprocess.run(command, pass_fds=(fd,), capture_output=True)
+                # This counts as a write, which clears capabilities and sets the modification time.
+                apply_attributes(path, status, xattrs)
+        finally:
+            os.close(fd)
+
+
+def _path_of(entry: Entry) -> str:
+    return f"/proc/self/fd/{entry.parent_fd}/{entry.name}"
+
+
+def _find_xattr_tags(xattrs: dict[str, bytes], status: os.stat_result) -> set[str]:
+    prefixes = _TAGS_BY_PREFIX.items()
+    tags = {tag for name in xattrs for prefix, tag in prefixes if name.startswith(prefix)}
+    if "user-xattrs" in tags and not status.st_mode & stat.S_IWUSR:
+        tags.add(_READ_ONLY_XATTRS)
+    if sum(map(len, xattrs.values())) > _BLOCK_BYTES:
+        tags.add(_LARGE_XATTRS)
+    return tags
+
+
+def _check_entry(directory: str, entry: Entry, xattrs: Collection[str]) -> None:
+    kind = stat.S_IFMT(entry.status.st_mode)
+    if kind not in (stat.S_IFREG, stat.S_IFDIR) and entry.status.st_nlink > 1:
+        problem = "hard links to symbolic links, devices or FIFOs"
+    elif not all(map(_is_utf8, xattrs)):
+        problem = "extended attribute names that are not UTF-8"
+    elif kind == stat.S_IFLNK and xattrs:
+        problem = "extended attributes of symbolic links"
+    elif kind == stat.S_IFLNK and not _is_utf8(os.readlink(_path_of(entry))):
+        problem = "symbolic link targets that are not UTF-8"
+    else:
+        return
+    parent = os.readlink(f"/proc/self/fd/{entry.parent_fd}")
+    path = os.path.relpath(f"{parent}/{entry.name}", os.path.realpath(directory))
+    raise Rejected(
+        f"cannot back up {path[-200:]!r}: {problem} are not supported; replace the file, or save "
+        "the volume with a dump command such as tar"
+    )
+
+
+def _is_utf8(name: str) -> bool:
+    try:
+        os.fsencode(name).decode()
+    except UnicodeDecodeError:
+        return False
+    return True

@@ -17,11 +17,12 @@ from skep.domain.shipping import list_parents
 from skep.runtime.space import BLOCK_BYTES, SpaceGuard
 from skep.worker.engine.docker.adapters.mount_tree import walk_with_paths
 from skep.worker.storage.adapters.directories import ENGINE_RETENTION
-from skep.worker.volumes.adapters.backups.attributes import apply_attributes, read_xattrs
 from skep.worker.volumes.adapters.backups.staging import (
     KEPT,
     PREVIOUS,
+    apply_attributes,
     delete_tree,
+    read_xattrs,
     sync,
     sync_tree,
 )

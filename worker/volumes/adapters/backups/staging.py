@@ -37,7 +37,6 @@ from skep.worker.storage.adapters.directories import (
     read_mounts,
     restore_workspace,
 )
-from skep.worker.volumes.adapters.backups.attributes import apply_attributes, read_xattrs
 
 # An operation ID cannot start with these prefixes.
 KEPT, _DELETED = "_kept-", "_deleted-"
@@ -46,6 +45,8 @@ PREVIOUS, REVERTED = "old", "reverted"
 Entry = tuple[str, str]
 """A directory that tasks cannot replace, and a relative path below it."""
 
+# The node's policy assigns these labels.
+_IGNORED_XATTRS = ("security.selinux", "system.nfs4_acl")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -426,6 +427,31 @@ def _walk(entry: Entry) -> tuple[int, int]:
             size_bytes += child.status.st_blocks * 512 // max(links, 1)
             inodes += 1
     return size_bytes, inodes
+
+
+def read_xattrs(path: str, *, follow_symlinks: bool = False) -> dict[str, bytes]:
+    """Return a file's extended attributes. Raises OSError on failure."""
+    xattrs = {}
+    try:
+        for name in os.listxattr(path, follow_symlinks=follow_symlinks):
+            if name not in _IGNORED_XATTRS:
+                xattrs[name] = os.getxattr(path, name, follow_symlinks=follow_symlinks)
+    except OSError as error:
+        if error.errno not in (errno.ENOTSUP, errno.ENODATA):
+            raise
+    return xattrs
+
+
+def apply_attributes(path: str, status: os.stat_result, xattrs: dict[str, bytes]) -> None:
+    """Set a file's owner, mode, times and extended attributes. Raises OSError on failure."""
+    os.chown(path, status.st_uid, status.st_gid)
+    current = read_xattrs(path, follow_symlinks=True)
+    for name in current.keys() - xattrs.keys():
+        os.removexattr(path, name)
+    for name, value in xattrs.items() - current.items():
+        os.setxattr(path, name, value)
+    os.chmod(path, stat.S_IMODE(status.st_mode))
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def delete_tree(directory: str, name: str) -> None:
