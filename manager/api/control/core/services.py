@@ -54,7 +54,7 @@ from skep.manager.workloads.authorization.core.rollbacks import find_rollback_de
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.mounts.core.plan import (
     StorageChange,
-    StorageResult,
+    StoragePlan,
     apply_storage,
     plan_storage,
 )
@@ -109,7 +109,8 @@ def create_service(
     check_backups(tx, stack, {"spec": spec})
     # A new service has no data to replace, so the data of a removed namesake is only a warning.
     change = StorageChange(stack=stack, specs={"spec": spec}, survey=survey, is_confirmed=True)
-    with apply_storage(tx, plan_storage(tx, change), new_id) as storage:
+    storage = plan_storage(tx, change)
+    with apply_storage(tx, storage, new_id):
         stack_id, release = (
             write_spec(tx, request.stack, spec, new_id) if request.stack else (None, 0)
         )
@@ -153,7 +154,8 @@ def update_service(
         survey=survey,
         is_confirmed=request.accept_new_storage,
     )
-    with apply_storage(tx, plan_storage(tx, change), new_id) as storage:
+    storage = plan_storage(tx, change)
+    with apply_storage(tx, storage, new_id):
         release = 0
         if request.stack:
             _, release = write_spec(tx, request.stack, spec, new_id)
@@ -168,8 +170,13 @@ def update_service(
     return _with_notes(tx, changed, storage)
 
 
-def _with_notes(tx: Transaction, service: Service, storage: StorageResult) -> Service:
-    notes = (*service.notes, *mount_notes(storage.outcomes), *storage.list_notes())
+def _with_notes(tx: Transaction, service: Service, storage: StoragePlan) -> Service:
+    notes = (
+        *service.notes,
+        *mount_notes(storage.outcomes),
+        *storage.data_notes,
+        *storage.path_notes,
+    )
     return with_storage_notes(tx, replace(service, notes=notes))
 
 
@@ -398,7 +405,8 @@ def rollback_service(
     )
     check_members(tx, change.stack, change.specs, is_rollback=True)
     copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
-    with apply_storage(tx, plan_storage(tx, change), lambda: copy_id) as storage:
+    storage = plan_storage(tx, change)
+    with apply_storage(tx, storage, lambda: copy_id):
         rolled_back = revisions.roll_back(
             tx, service, row, "manually requested rollback", automatic=False
         )

@@ -49,7 +49,6 @@ from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.mounts.core.plan import (
     Project,
     StorageChange,
-    Topic,
     apply_storage,
     plan_storage,
     resolve_project,
@@ -113,31 +112,19 @@ def deploy_stack(
     scope = find_scope(tx, request)
     renumber = partial(partial_deploy.renumber, whole=scope.spec, part=request.spec)
     with rejections.rewriting(tx, renumber) if request.partial else nullcontext():
-        return _deploy(tx, request, scope, new_id, survey, is_plan=is_plan)
-
-
-def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
-    tx: Transaction,
-    request: DeployStackRequest,
-    scope: DeployScope,
-    new_id: NewId,
-    survey: PathSurvey,
-    *,
-    is_plan: bool,
-) -> DeployStackResponse:
-    request = replace(request, spec=scope.spec)
-    check_stack(request.spec)
-    check_git_commit(request.git_commit)
-    project = resolve_project(tx, request, survey, is_plan=is_plan)
-    request, preview_notes = previews.isolate(tx, replace(request, spec=project.files.spec))
-    deploy = _Deploy(tx, request, scope, new_id)
-    backup_notes = deploy.check()
-    handovers = deploy.plan_handovers()
-    plan = plan_storage(tx, deploy.describe_storage(project, survey, is_plan=is_plan))
-    stack = deploy.write_stack()
-    networks = deploy.write_networks(stack)
-    with apply_storage(tx, plan, new_id) as storage:
-        response = deploy.release(stack)
+        request = replace(request, spec=scope.spec)
+        check_stack(request.spec)
+        check_git_commit(request.git_commit)
+        project = resolve_project(tx, request, survey, is_plan=is_plan)
+        request, preview_notes = previews.isolate(tx, replace(request, spec=project.files.spec))
+        deploy = _Deploy(tx, request, scope, new_id)
+        backup_notes = deploy.check()
+        handovers = deploy.plan_handovers()
+        storage = plan_storage(tx, deploy.describe_storage(project, survey, is_plan=is_plan))
+        stack = deploy.write_stack()
+        networks = deploy.write_networks(stack)
+        with apply_storage(tx, storage, new_id):
+            response = deploy.release(stack)
     return replace(
         response,
         stack=find(tx, Stack, stack.id),
@@ -146,9 +133,9 @@ def _deploy(  # noqa: PLR0913 - the arguments of `deploy_stack`, and its scope
         preview_notes=preview_notes,
         backup_notes=backup_notes,
         mounts=storage.outcomes,
-        path_notes=storage.list_notes(Topic.PATH),
-        data_notes=storage.list_notes(Topic.DATA),
-        has_new_storage=storage.needs_confirmation,
+        path_notes=storage.path_notes,
+        data_notes=storage.data_notes,
+        has_new_storage=bool(storage.confirmations),
     )
 
 

@@ -56,7 +56,7 @@ class HostPathChecker:
 
     Attributes:
         in_place: The new project paths that stay bind mounts, with their nodes.
-        accepted: Warnings about the paths that tasks no longer wait for after `apply`. The deploy
+        accepted: Descriptions of the paths that tasks no longer wait for after `apply`. The deploy
             must be rejected unless the user has confirmed them.
     """
 
@@ -143,7 +143,7 @@ class HostPathChecker:
             if task.node_id == node_id:
                 self._tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
         self.accepted.append(
-            f"warning: {name} will use {path} as it is on {facts.names((node_id,))}, although "
+            f"{name} will use {path} as it is on {facts.names((node_id,))}, although "
             f"{printable(problem.reason)}; if its files are elsewhere, mount or "
             "restore them first"
         )

@@ -11,7 +11,6 @@ a lost copy is guarded like a healthy one.
 from __future__ import annotations
 
 import contextlib
-import enum
 import posixpath
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -77,7 +76,7 @@ class StorageChange:
     """The specs, by their field path in the request."""
     survey: PathSurvey
     is_confirmed: bool
-    """Whether the user has accepted the notices that need a confirmation."""
+    """Whether the user has accepted `StoragePlan.confirmations`."""
     removed: Collection[str] = ()
     """The services that leave the stack, including those that are down."""
     shipping: Sequence[ServiceSpec] = ()
@@ -89,49 +88,23 @@ class StorageChange:
     is_dry_run: bool = False
 
 
-class Topic(enum.Enum):
-    """What a notice is about."""
-
-    DATA = "data"
-    """Data that is left behind, or gets another writer."""
-    PATH = "path"
-    """Which volumes and host paths exist, and which are created."""
-
-
-@dataclass(frozen=True)
-class Notice:
-    """A line for the user, which starts with "note: " or "warning: "."""
-
-    topic: Topic
-    text: str
-    needs_confirmation: bool = False
-
-
-@dataclass(frozen=True)
+@dataclass
 class StoragePlan:
-    """What a change does to the data that its services have."""
+    """What a change does to storage. `apply_storage` adds what depends on the written services."""
 
     change: StorageChange
-    mounts: tuple[MountChange, ...]
-    """The mounts that do not keep their data."""
-    notices: tuple[Notice, ...]
-
-
-@dataclass
-class StorageResult:
-    """The outcome of a plan, which is complete after the block of `apply_storage`."""
-
-    outcomes: tuple[MountOutcome, ...]
-    notices: list[Notice]
+    confirmations: list[str]
+    """The effects that the user must confirm."""
+    warnings: list[str]
+    """Other lines about data that is left behind, or gets another writer."""
+    path_notes: tuple[str, ...] = ()
+    """Lines about which volumes and host paths exist, and which are created."""
+    outcomes: tuple[MountOutcome, ...] = ()
 
     @property
-    def needs_confirmation(self) -> bool:
-        """Whether the change is only made with a confirmation."""
-        return any(notice.needs_confirmation for notice in self.notices)
-
-    def list_notes(self, topic: Topic | None = None) -> tuple[str, ...]:
-        """Return the texts of the notices on one topic, or on all."""
-        return tuple(notice.text for notice in self.notices if topic in (None, notice.topic))
+    def data_notes(self) -> tuple[str, ...]:
+        """All warnings about data, starting with those that need a confirmation."""
+        return (*(f"warning: {text}" for text in self.confirmations), *self.warnings)
 
 
 def resolve_project(
@@ -157,23 +130,19 @@ def plan_storage(tx: Transaction, change: StorageChange) -> StoragePlan:
         reject_emptied(tx, stack, change.specs, change.project.local_paths)
     previous = find_previous(tx, change.stack, specs, change.removed)
     comparer = _MountComparer(tx, specs, change.survey)
-    found = (item for spec in specs for item in comparer.compare(previous.get(spec.name), spec))
-    mounts = sorted(found, key=lambda item: item.action is not Action.REPLACE)
-    # A preview's data is deleted with it.
-    is_durable = stack is None or stack.expires_at_ns is None
-    notices = (
-        Notice(
-            Topic.DATA,
-            f"warning: {item.describe(tx)}",
-            is_durable and item.action is Action.REPLACE,
-        )
-        for item in mounts[:_NOTICES_LIMIT]
-    )
-    return StoragePlan(change, tuple(mounts), tuple(notices))
+    mounts = (item for spec in specs for item in comparer.compare(previous.get(spec.name), spec))
+    plan = StoragePlan(change, [], [])
+    for item in sorted(mounts, key=lambda item: not item.is_needed)[:_NOTICES_LIMIT]:
+        # A preview's data is deleted with it.
+        if item.is_needed and (stack is None or stack.expires_at_ns is None):
+            plan.confirmations.append(item.describe(tx))
+        else:
+            plan.warnings.append(f"warning: {item.describe(tx)}")
+    return plan
 
 
 @contextlib.contextmanager
-def apply_storage(tx: Transaction, plan: StoragePlan, new_id: NewId) -> Iterator[StorageResult]:
+def apply_storage(tx: Transaction, plan: StoragePlan, new_id: NewId) -> Iterator[None]:
     """Apply a plan around the block that writes its services.
 
     Files are shipped first, because writing a service would ship them without the user's choices.
@@ -185,22 +154,20 @@ def apply_storage(tx: Transaction, plan: StoragePlan, new_id: NewId) -> Iterator
     """
     change = plan.change
     rows = {spec.name: tx.named(Service, spec.name) for spec in change.specs.values()}
-    result = StorageResult(_ship_files(tx, change, new_id), list(plan.notices))
-    yield result
-    before = {name: row.spec if row else None for name, row in rows.items()}
-    result.notices += _claim_storage(tx, change, before, new_id)
-    if not (change.is_confirmed or change.is_dry_run):
-        require_confirmation(tx, result.notices)
+    plan.outcomes = _ship_files(tx, change, new_id)
+    yield
+    _claim_storage(
+        tx, plan, {name: row.spec if row else None for name, row in rows.items()}, new_id
+    )
+    if plan.confirmations and not (change.is_confirmed or change.is_dry_run):
+        require_confirmation(tx, plan.confirmations)
 
 
-def require_confirmation(tx: Transaction, notices: Sequence[Notice]) -> None:
-    """Raise CallError if one of the notices needs a confirmation."""
-    texts = [item.text.removeprefix("warning: ") for item in notices if item.needs_confirmation]
-    if not texts:
-        return
+def require_confirmation(tx: Transaction, texts: Sequence[str]) -> None:
+    """Raise the CallError that asks the user to confirm these effects."""
     adoption.authorize(tx)
     if len(texts) > _ERROR_NOTICES_LIMIT:
-        texts[_ERROR_NOTICES_LIMIT:] = ["more mounts are affected"]
+        texts = [*texts[:_ERROR_NOTICES_LIMIT], "more mounts are affected"]
     message = "; ".join(texts) + NEW_STORAGE_ADVICE
     raise CallError(Code.FAILED_PRECONDITION, message, {NEW_STORAGE: "unconfirmed"})
 
@@ -221,28 +188,24 @@ def _ship_files(tx: Transaction, change: StorageChange, new_id: NewId) -> tuple[
 
 
 def _claim_storage(
-    tx: Transaction, change: StorageChange, before: Mapping[str, ServiceSpec | None], new_id: NewId
-) -> list[Notice]:
+    tx: Transaction, plan: StoragePlan, before: Mapping[str, ServiceSpec | None], new_id: NewId
+) -> None:
     """Check the storage of the written services, and record where it exists."""
+    change = plan.change
     specs, project, stack = change.specs, change.project, tx.named(Stack, change.stack)
     if rejections.count(tx):
         specs = {at: spec for at, spec in specs.items() if _is_written(tx, change.stack, spec)}
     if project and stack:
         project_mounts.check_read_only_paths(tx, stack, specs.values(), project.local_paths)
-    writers = check_other_writers(
+    plan.warnings += check_other_writers(
         tx, before, adoption.authorize, removed=change.removed, is_rollback=change.is_rollback
     )
     external = project.files.spec.external_volumes if project and not change.is_rollback else ()
     claims = adoption.Change(change.stack, specs, frozenset(external), change.is_rollback)
-    paths = adoption.adopt_volumes(tx, claims, change.survey, new_id)
+    plan.path_notes = adoption.adopt_volumes(tx, claims, change.survey, new_id)
     if project and stack:
-        paths += project.host_paths.apply(stack)
-    accepted = project.host_paths.accepted if project else ()
-    return [
-        *(Notice(Topic.DATA, text, needs_confirmation=True) for text in accepted),
-        *(Notice(Topic.DATA, text) for text in writers),
-        *(Notice(Topic.PATH, text) for text in paths),
-    ]
+        plan.path_notes += project.host_paths.apply(stack)
+        plan.confirmations += project.host_paths.accepted
 
 
 def _is_written(tx: Transaction, stack: str, spec: ServiceSpec) -> bool:
@@ -253,17 +216,8 @@ def _is_written(tx: Transaction, stack: str, spec: ServiceSpec) -> bool:
     return row.spec.task.run.mounts == spec.task.run.mounts
 
 
-class Action(enum.Enum):
-    """What a change does with data that a service no longer finds. The data is never deleted."""
-
-    REPLACE = "replace"
-    """Other storage takes its place. Without a mount, that may be a volume of the image."""
-    RELEASE = "release"
-    """The service is not expected to need it."""
-
-
 @dataclass(frozen=True)
-class MountChange:
+class _MountChange:
     """Data that a service's next spec does not have at the same path."""
 
     service: str
@@ -271,7 +225,8 @@ class MountChange:
     """The path in the task, or "" if only the bindings of a removed service are known."""
     previous: Storage
     next: Storage | None
-    action: Action
+    is_needed: bool
+    """Whether the service is expected to need the data, which is never deleted."""
     volumes: Sequence[Volume]
     """The rows of `previous`. Storage on an external server may have none."""
 
@@ -315,7 +270,7 @@ def find_previous(
     """
     row, names = view.named(Stack, stack), {spec.name for spec in specs}
     known = {spec.name: spec for spec in (row.spec.services if row else ())}
-    live = {name: found for name in (*names, *removed) if (found := view.named(Service, name))}
+    live = {name: item for name in (*names, *removed) if (item := view.named(Service, name))}
     known |= {name: service.spec for name, service in live.items()}
     previous = {name: known[name] for name in names & known.keys()}
     added = [spec for spec in specs if spec.name not in known]
@@ -339,14 +294,14 @@ class _MountComparer:
         self._specs = specs
         self._survey = survey
 
-    def compare(self, old: ServiceSpec | None, new: ServiceSpec) -> Iterator[MountChange]:
+    def compare(self, old: ServiceSpec | None, new: ServiceSpec) -> Iterator[_MountChange]:
         """Yield the data of a service that `new` does not have. `old` is None if it is unknown."""
         changes = [] if old is None or _is_same(old, new) else [*self._compare_targets(old, new)]
         yield from changes
         if not changes and self._tx.named(Service, new.name) is None:
             yield from self._list_leftovers(new, is_known=old is not None)
 
-    def _compare_targets(self, old: ServiceSpec, new: ServiceSpec) -> Iterator[MountChange]:
+    def _compare_targets(self, old: ServiceSpec, new: ServiceSpec) -> Iterator[_MountChange]:
         before, after = self._index_mounts(old), self._index_mounts(new)
         # New storage below a mount hides the data there. Shipped files are meant to.
         added = (at for at, items in after.items() if any(map(_may_start_empty, items)))
@@ -358,10 +313,9 @@ class _MountComparer:
                 continue
             is_handed_over = target not in after and self._has_other_writer(new, had[0])
             is_needed = not (is_handed_over or _is_disposable(old, had[0]))
-            action = Action.REPLACE if is_needed else Action.RELEASE
-            yield MountChange(new.name, target, had[0], next(iter(has), None), action, volumes)
+            yield _MountChange(new.name, target, had[0], next(iter(has), None), is_needed, volumes)
 
-    def _list_leftovers(self, new: ServiceSpec, *, is_known: bool) -> Iterator[MountChange]:
+    def _list_leftovers(self, new: ServiceSpec, *, is_known: bool) -> Iterator[_MountChange]:
         """Yield the data of a removed service with the same name, whose targets are unknown."""
         own = self._written.get(new.name, ())
         mounted = [item for items in self._index_mounts(new).values() for item in items]
@@ -371,10 +325,10 @@ class _MountComparer:
         empty = next(
             (s for s in unused if _may_start_empty(s) and not _is_disposable(new, s)), None
         )
-        action = Action.RELEASE if is_known or empty is None else Action.REPLACE
+        is_needed = not is_known and empty is not None
         for row in own:
             if not (row.is_expired or any(_may_expand(item.name, row.name) for item in mounted)):
-                yield MountChange(new.name, "", _as_storage(row), empty, action, (row,))
+                yield _MountChange(new.name, "", _as_storage(row), empty, is_needed, (row,))
 
     def _index_mounts(self, spec: ServiceSpec) -> dict[str, list[Storage]]:
         """Map each target to its storage: none, one, or a volume and the host path behind it."""
