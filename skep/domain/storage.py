@@ -130,6 +130,12 @@ def writable_storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
     return tuple(storage for storage in storage_of(spec) if storage.is_writable)
 
 
+def list_pinning_storage(spec: ServiceSpec) -> list[Storage]:
+    """Return the local volumes and writable host paths, which keep a slot on its node."""
+    local = (storage for storage in storage_of(spec) if storage.is_local)
+    return [item for item in local if item.is_writable or item.kind is not StorageKind.BIND]
+
+
 def has_identity(spec: ServiceSpec, storage: Storage) -> bool:
     """Return whether each copy of a service's storage must stay the same from task to task.
 

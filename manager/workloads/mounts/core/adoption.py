@@ -92,38 +92,31 @@ def adopt_volumes(
     for row in filter(None, (tx.named(Volume, name) for name in change.external)):
         if row.stack == change.stack and row.is_stack_owned:
             tx.update(replace(row, is_external=True))
-    if not survey.volume_names:
-        return _check_groups(tx, change)
     adopter = _Adopter(tx, change, survey, new_id)
+    fields = {spec.name: field for field, spec in change.specs.items()}
+
+    def report(name: str, problem: str, *, is_tolerated: bool) -> None:
+        if not is_tolerated:
+            with rejections.attempt(tx):
+                authorize(tx)
+                field = fields[name]
+                raise failed_precondition(f"{field}: service {name!r}: {problem}", field) from None
+        adopter.notes.append(f"warning: {name}: {problem}")
+
+    probed = change.specs.values() if survey.volume_names else ()
     # The services with the fewest choices go first, and the others follow their data.
-    for field, spec in sorted(
-        change.specs.items(), key=lambda item: (must_spread(item[1]), item[1].mode.is_job)
-    ):
+    for spec in sorted(probed, key=lambda spec: (must_spread(spec), spec.mode.is_job)):
         try:
             adopter.adopt(spec)
         except Conflict as conflict:
-            old = adopter.find_previous(spec)
-            if not change.is_rollback and (old is None or spec.replicas >= old.spec.replicas):
-                with rejections.attempt(tx):
-                    authorize(tx)
-                    message = f"{field}: service {spec.name!r}: {conflict}"
-                    raise failed_precondition(message, field) from None
-            adopter.notes.append(f"warning: {spec.name}: {conflict}")
-    return (*adopter.finish(), *_check_groups(tx, change))
-
-
-def _check_groups(tx: Transaction, change: Change) -> tuple[str, ...]:
-    """Reject a change to a group that has its data on different nodes, or return warnings."""
-    stack, notes = tx.named(Stack, change.stack), list[str]()
-    fields = {spec.name: field for field, spec in change.specs.items()}
-    for name, problem in find_split_groups(tx, stack, change.specs.values()) if stack else ():
-        if not change.is_rollback:
-            with rejections.attempt(tx):
-                authorize(tx)
-                message = f"{fields[name]}: service {name!r}: {problem}"
-                raise failed_precondition(message, fields[name])
-        notes.append(f"warning: {name}: {problem}")
-    return tuple(notes)
+            old = tx.base.named(Service, spec.name)
+            is_scale_down = old is not None and spec.replicas < old.spec.replicas
+            report(spec.name, str(conflict), is_tolerated=change.is_rollback or is_scale_down)
+    adopter.await_silent_nodes()
+    if stack := tx.named(Stack, change.stack):
+        for name, problem in find_split_groups(tx, stack, change.specs.values()):
+            report(name, problem, is_tolerated=change.is_rollback)
+    return tuple(dict.fromkeys(adopter.notes))
 
 
 def authorize(tx: Transaction) -> None:
@@ -146,14 +139,8 @@ class _Adopter:
         self._stack = stack = tx.named(Stack, change.stack)
         self._is_preview = stack is not None and stack.expires_at_ns is not None
         self._may_adopt = not (self._is_preview or is_limited(tx.caller))
-        self._written = {new.name: old for old, new in tx.rows() if isinstance(new, Service)}
         # For each engine, the volumes that had no data when the request arrived.
         self._new: dict[str, dict[str, None]] = {}
-
-    def find_previous(self, spec: ServiceSpec) -> Service | None:
-        """Return a service as it was before the change."""
-        old = self._written.get(spec.name, self._tx.named(Service, spec.name))
-        return old if isinstance(old, Service) else None
 
     def adopt(self, spec: ServiceSpec) -> None:
         """Record the copies that a service adopts. Raise Conflict if it must not be deployed."""
@@ -193,7 +180,7 @@ class _Adopter:
         """Check that no other container uses recorded data that a service starts to write to."""
         if not (claim.storage.is_writable and spec.replicas):
             return
-        if is_running_with(self._tx, self.find_previous(spec), claim):
+        if is_running_with(self._tx, self._tx.base.named(Service, spec.name), claim):
             return
         for row in self._inventory.list_rows(claim):
             for node_id, copy in self._inventory.find(row.name, spec.task.engine).items():
@@ -229,7 +216,7 @@ class _Adopter:
 
     def _check_split(self, spec: ServiceSpec) -> None:
         """Check that new members do not start on separate volumes in place of an existing one."""
-        old, engine = self.find_previous(spec), spec.task.engine
+        old, engine = self._tx.base.named(Service, spec.name), spec.task.engine
         if old is not None and old.spec.has_members:
             return
         for name in list_unsplit_names(spec, self._change.stack):
@@ -288,8 +275,8 @@ class _Adopter:
             self._tx.create(row)
         return row
 
-    def finish(self) -> tuple[str, ...]:
-        """Account for the nodes that did not respond, and return all notes."""
+    def await_silent_nodes(self) -> None:
+        """Account for the nodes that did not respond."""
         for engine, names in self._new.items():
             if not (silent := self._inventory.list_silent(engine)):
                 continue
@@ -302,7 +289,6 @@ class _Adopter:
                     self._await_reports(self._ensure_row(name), nodes, engine)
         if len(self._probed) == PATHS_LIMIT:
             self.notes.append(f"warning: nodes were checked for only {PATHS_LIMIT} of the volumes")
-        return tuple(dict.fromkeys(self.notes))
 
     def _await_reports(self, row: Volume, nodes: Sequence[NodeId], engine: str) -> None:
         """Keep tasks off silent nodes, which are schedulable again just before they report."""
@@ -451,27 +437,29 @@ def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, 
     if row is None or name not in survey.volume_names or row.ledger.current:
         return ()
     inventory = Inventory(tx, survey)
-    found = [
+    candidates = [
         (node_id, copies[node_id])
         for engine in ENGINES
         if (copies := inventory.find_unknown(name, engine))
         for node_id in inventory.list_distinct(copies, engine)
     ]
-    found = [(node_id, copy) for node_id, copy in found if has_data(copy)] or found[:1]
+    candidates = [(node_id, copy) for node_id, copy in candidates if has_data(copy)] or candidates[
+        :1
+    ]
     silent = {node_id for engine in ENGINES for node_id in inventory.list_silent(engine)}
     notes = [_describe_silence(inventory, silent, [name])] if silent else []
-    if not found:
+    if not candidates:
         return tuple(notes)
-    where = inventory.name_nodes(node_id for node_id, _ in found)
+    where = inventory.name_nodes(node_id for node_id, _ in candidates)
     try:
         if is_limited(tx.caller):
             raise Conflict(f"{_describe_unknown(name)}; ask an admin, or use another name")
-        if len(found) > 1:
+        if len(candidates) > 1:
             raise Conflict(
                 f"volume {name} exists on {where}, and the copies may differ; to choose one, "
                 "deploy a service that mounts it with a placement constraint"
             )
-        node_id, copy = found[0]
+        node_id, copy = candidates[0]
         check_unused(inventory, node_id, copy)
     except Conflict as conflict:
         authorize(tx)

@@ -39,6 +39,7 @@ from skep.domain.storage import (
     StorageKind,
     is_directory_volume,
     is_single_replica,
+    list_pinning_storage,
     storage_of,
     writable_storage_of,
 )
@@ -200,12 +201,16 @@ class Inventory:
     def __init__(self, view: View, survey: PathSurvey) -> None:
         self._view = view
         self._survey = survey
-        self.nodes = {node.id: node for node in view.all(Node)}
         self._reported: dict[tuple[str, str], dict[NodeId, LocalCopy]] = {}
         self._sharing: dict[tuple[NodeId, str], frozenset[NodeId]] = {}
         for (node_id, engine), copies in survey.volumes.items():
             for copy in copies if node_id in self.nodes else ():
                 self._reported.setdefault((copy.name, engine), {})[node_id] = copy
+
+    @cached_property
+    def nodes(self) -> dict[NodeId, Node]:
+        """The cluster's nodes by ID."""
+        return {node.id: node for node in self._view.all(Node)}
 
     def find(self, name: str, engine: str) -> Copies:
         """Return the copies of a volume, except those that await deletion.
@@ -478,7 +483,7 @@ class SlotAssigner:
         if not offers:
             return frozenset()
         required = [(o.copies[min(o.preferred)].name, o.preferred) for o in offers if o.is_required]
-        needs = [*required, *self._list_pins(slot)]
+        needs = [*required, *((name, at) for name, only, at in self._pins if only in (None, slot))]
         nodes = (home or self._eligible).intersection(*(allowed for _, allowed in needs))
         if required and not nodes:
             raise Conflict(self._describe_split(needs))
@@ -488,33 +493,27 @@ class SlotAssigner:
                 nodes, has_match = nodes & offer.preferred, True
         return nodes if has_match else frozenset()
 
-    def _list_pins(self, slot: int) -> Iterator[tuple[str, frozenset[NodeId]]]:
-        """Yield the recorded data that a slot has to stay with, and the nodes that have it."""
-        for name, slots, nodes in self._recorded:
-            if slots is None or slot in slots:
-                yield name, nodes
-
     @cached_property
-    def _recorded(self) -> list[tuple[str, frozenset[int] | None, frozenset[NodeId]]]:
-        """The name, the slots (None for all) and the nodes of the data that pins the service."""
-        spec, pins = self._spec, list[tuple[str, frozenset[int] | None, frozenset[NodeId]]]()
-        local = [item for item in storage_of(spec) if item.is_local and item.name]
-        own = [item for item in local if item.is_writable or item.kind is not StorageKind.BIND]
+    def _pins(self) -> list[tuple[str, int | None, frozenset[NodeId]]]:
+        """The name, the slot (None for all) and the nodes of the data that pins the service."""
+        spec, pins = self._spec, list[tuple[str, int | None, frozenset[NodeId]]]()
+        own = list_pinning_storage(spec)
+        group = {
+            m.name: (m, [s for s in writable_storage_of(m) if s.is_local]) for m in self._mates
+        }
+        group[spec.name] = spec, own
         peers = {peer.name for peer in self._peers}
         of_peers = {item.name for peer in self._peers for item in storage_of(peer) if item.is_local}
         for row in self._view.all(Volume):
-            places = [
-                p for p in self._inventory.list_slot_places(row, self._engine) if not p.is_network
-            ]
-            if not places:
-                continue
-            pins += self._list_mate_pins(row, places)
-            is_mounted = any(item.may_be(row.name) for item in own)
-            mine = [place for place in places if place.service_name == spec.name]
-            if mine and (is_mounted or row.anonymous is not None):
-                for place in mine:
-                    slots = None if is_single_replica(spec) else frozenset((place.slot,))
-                    pins.append((row.name, slots, self._expand((place.node_id,))))
+            places = self._inventory.list_slot_places(row, self._engine)
+            places, is_pinned = [place for place in places if not place.is_network], False
+            for place in (place for place in places if place.service_name in group):
+                member, mounted = group[place.service_name]
+                if row.anonymous is not None or any(item.may_be(row.name) for item in mounted):
+                    slot = None if is_single_replica(member) else place.slot
+                    pins.append((row.name, slot, self._expand((place.node_id,))))
+                    is_pinned |= member is spec
+            if is_pinned or not places:
                 continue
             # A new slot follows the other users of a volume, unless its constraints exclude them.
             is_followed = any(item.name == row.name for item in own) and not row.is_bind
@@ -526,18 +525,7 @@ class SlotAssigner:
                 pins.append((row.name, None, nodes))
         return pins
 
-    def _list_mate_pins(
-        self, row: Volume, places: Sequence[Location]
-    ) -> Iterator[tuple[str, frozenset[int] | None, frozenset[NodeId]]]:
-        """Yield the pins of a volume that other members of the service's group keep using."""
-        for mate in self._mates:
-            data = (item for item in writable_storage_of(mate) if item.is_local)
-            if row.anonymous is not None or any(item.may_be(row.name) for item in data):
-                for place in (place for place in places if place.service_name == mate.name):
-                    slots = None if is_single_replica(mate) else frozenset((place.slot,))
-                    yield row.name, slots, self._expand((place.node_id,))
-
-    def _expand(self, node_ids: Iterator[NodeId] | Collection[NodeId]) -> frozenset[NodeId]:
+    def _expand(self, node_ids: Iterable[NodeId]) -> frozenset[NodeId]:
         return frozenset(self._inventory.with_shared_engines(node_ids, self._engine))
 
     def _check_unambiguous(self, offer: _Offer, assignments: Sequence[Assignment]) -> None:

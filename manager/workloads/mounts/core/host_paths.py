@@ -27,7 +27,11 @@ from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import HostPath, Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, ServiceSpec
-from skep.domain.storage import StorageKind, are_nested, normalize_path, storage_of
+from skep.domain.storage import (
+    are_nested,
+    list_pinning_storage,
+    normalize_path,
+)
 from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
@@ -122,7 +126,8 @@ class HostPathChecker:
             is_in_place=bool(facts.home),
             accepted_ids=tuple(problem.id for problem in accepted.values()),
         )
-        return [_format_note(spec, decision)] if decision.note else []
+        level = "warning" if decision.is_warning else "note"
+        return [f"{level}: {spec.name}: {decision.note}"] if decision.note else []
 
     def _find_problems(self, facts: _Facts) -> dict[NodeId, PathProblem]:
         nodes = sorted(facts.eligible) if facts.use.is_awaited else ()
@@ -190,9 +195,7 @@ class HostPathChecker:
             return _Decision(is_uncertain=True)
         if decision.nodes and earlier is not None and not facts.home:
             unknown = facts.where(HostPathState.UNKNOWN).intersection(earlier.nodes)
-            return _Decision(
-                decision.nodes | unknown, note=decision.note, is_warning=decision.is_warning
-            )
+            return dataclasses.replace(decision, nodes=decision.nodes | unknown)
         return decision
 
     def _report(self, spec: ServiceSpec, index: int, problem: str) -> str:
@@ -206,7 +209,7 @@ class HostPathChecker:
         if is_changed and not self._is_rollback:
             field = f"spec.services[{index}]"
             rejections.reject(self._tx, failed_precondition(f"{field}: {problem}", field))
-        return _format_note(spec, _Decision(note=problem, is_warning=True))
+        return f"warning: {spec.name}: {problem}"
 
     def _read_facts(
         self, stack: Stack, spec: ServiceSpec, uses: Mapping[str, list[PathUse]]
@@ -251,15 +254,7 @@ class HostPathChecker:
 
     def _pinned_nodes(self, group: tuple[ServiceSpec, ...]) -> Nodes:
         """Return the nodes on which these services already have local data."""
-        local = {
-            spec.name: [
-                storage
-                for storage in storage_of(spec)
-                if storage.is_local
-                and (storage.is_writable or storage.kind is not StorageKind.BIND)
-            ]
-            for spec in group
-        }
+        local = {spec.name: list_pinning_storage(spec) for spec in group}
         return frozenset(
             place.node_id
             for volume in self._tx.all(Volume)
@@ -295,10 +290,6 @@ class HostPathChecker:
 
 def _uses_path(spec: ServiceSpec, path: str) -> bool:
     return any(use.path == path for use in find_path_uses(spec))
-
-
-def _format_note(spec: ServiceSpec, decision: _Decision) -> str:
-    return f"{'warning' if decision.is_warning else 'note'}: {spec.name}: {decision.note}"
 
 
 def _find_in_place(

@@ -242,7 +242,7 @@ class _Finder:
                 yield _Overlap(overlap.risk, overlap.storage, overlap.other, not is_allowed)
 
     def _find(self, service: Service) -> dict[str, _Overlap]:
-        found: dict[str, _Overlap] = {}
+        overlaps: dict[str, _Overlap] = {}
         for mine in _list_storage(service.spec):
             places, parents = _locate(mine)
             keys = [("at", path) for path in (*places, *parents)] + [("below", places[0])]
@@ -254,11 +254,11 @@ class _Finder:
                 if is_peer and (has_peer or not _are_twins(service.spec, other.spec)):
                     continue
                 risk = self._assess(service.spec, mine, other, theirs)
-                known = found[other.name].risk if other.name in found else _Risk.NONE
+                known = overlaps[other.name].risk if other.name in overlaps else _Risk.NONE
                 if risk > known and (risk is _Risk.INSTANCE or not is_peer):
-                    found[other.name] = _Overlap(risk, mine, other)
+                    overlaps[other.name] = _Overlap(risk, mine, other)
                     has_peer |= is_peer
-        return found
+        return overlaps
 
     def _assess(self, spec: ServiceSpec, mine: Storage, other: Service, theirs: Storage) -> _Risk:
         if not (mine.overlaps(theirs) and self._may_meet(spec, mine, other, theirs)):
