@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import Struct, lookup, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.members import SLOT, find_slot_in_name
 from skep.domain.options.templates import may_expand_to
 from skep.domain.project import display_volume
 from skep.domain.rows.nodes import Node
@@ -305,6 +306,15 @@ def anonymous_volume_name(task: Task, target: str) -> str:
 def may_be_anonymous_volume_of(task: Task, name: str) -> bool:
     """Return whether `name` could be a generated anonymous volume name for the task."""
     return re.fullmatch(rf"{re.escape(task.service_name)}_.*-[0-9a-f]{{8}}", name) is not None
+
+
+def may_be_named(source: str, name: str) -> bool:
+    """Return whether a volume name or host path may expand to `name`. A slot is only a number."""
+    if source.startswith("/") is not name.startswith("/"):
+        return False
+    if "{{" in source.replace(SLOT, "", 1):
+        return source == name or may_expand_to(source, name)
+    return source == name or find_slot_in_name(source, name) is not None
 
 
 def is_engine_generated(name: str) -> bool:

@@ -461,10 +461,12 @@ def test_a_stack_is_placed_as_a_whole(stage: Stage) -> None:
     assert nodes_of(stage, "db", "web", "shipper") == {"n2"}
 
 
-def test_engine_change_is_rejected_if_it_would_strand_volume(stage: Stage) -> None:
-    deploy(stage, db(1))
+@pytest.mark.parametrize("source", ["data", "data-{{.Task.Slot}}", "{{.Service.Name}}"])
+def test_engine_change_is_rejected_if_it_would_strand_volume(stage: Stage, source: str) -> None:
+    mounts = (Mount(kind=MountKind.VOLUME, source=source, target="/data"),)
+    deploy(stage, db(1, mounts=mounts))
     with pytest.raises(CallError, match="was created by engine 'docker'"):
-        stage.update(db(2, engine=PROCESS, image=""))
+        stage.update(db(2, engine=PROCESS, image="", mounts=mounts))
 
 
 def test_services_on_different_nodes_may_use_the_same_host_path(stage: Stage) -> None:

@@ -34,6 +34,7 @@ from skep.domain.storage import (
     Storage,
     StorageKind,
     has_identity,
+    may_be_named,
     may_retain_anonymous_volumes,
     named_targets,
     storage_of,
@@ -405,9 +406,9 @@ class _SlotData(NamedTuple):
 
 def may_mount(storage: Storage, name: str) -> bool:
     """Return whether a mount may expose the volume or host path `name` in any slot."""
-    if storage.kind is not StorageKind.BIND and "{{" not in storage.name.replace(SLOT, "", 1):
-        return storage.name == name or find_slot_in_name(storage.name, name) is not None
-    return storage.may_reach(name)
+    if storage.kind is StorageKind.BIND:
+        return storage.may_reach(name)
+    return may_be_named(storage.name, name)
 
 
 def _list_written_slots(volume: Volume, service_name: str | None = None) -> list[int]:

@@ -17,9 +17,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from skep.domain.base import lookup, replace
-from skep.domain.members import SLOT, find_slot_in_name
 from skep.domain.messages.control import DeployStackRequest, MountOutcome
-from skep.domain.options.templates import may_expand_to
 from skep.domain.project import display
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
@@ -31,6 +29,7 @@ from skep.domain.storage import (
     Storage,
     StorageKind,
     export_of,
+    may_be_named,
     named_targets,
     normalize_path,
     retained_targets,
@@ -320,14 +319,14 @@ class _MountComparer:
         own = self._written.get(new.name, ())
         mounted = [item for items in self._index_mounts(new).values() for item in items]
         unused = (
-            item for item in mounted if not any(_may_expand(item.name, row.name) for row in own)
+            item for item in mounted if not any(may_be_named(item.name, row.name) for row in own)
         )
         empty = next(
             (s for s in unused if _may_start_empty(s) and not _is_disposable(new, s)), None
         )
         is_needed = not is_known and empty is not None
         for row in own:
-            if not (row.is_expired or any(_may_expand(item.name, row.name) for item in mounted)):
+            if not (row.is_expired or any(may_be_named(item.name, row.name) for item in mounted)):
                 yield _MountChange(new.name, "", _as_storage(row), empty, is_needed, (row,))
 
     def _index_mounts(self, spec: ServiceSpec) -> dict[str, list[Storage]]:
@@ -348,7 +347,7 @@ class _MountComparer:
                 return [] if storage.is_writable else None
             # The change itself may have recreated the row of a volume that a user has removed.
             return [
-                row for row in self._tx.base.all(Volume) if _may_expand(storage.name, row.name)
+                row for row in self._tx.base.all(Volume) if may_be_named(storage.name, row.name)
             ] or None
         if mount.project and mount.kind is MountKind.VOLUME:
             path = mount.project.path
@@ -359,7 +358,7 @@ class _MountComparer:
         # Files that were imported or adopted have no service until a task is placed with them.
         writers = (spec.name, "") if storage.is_writable else (spec.name,)
         rows = {row.name: row for name in writers for row in self._written.get(name, ())}
-        return [row for name, row in rows.items() if _may_expand(storage.name, name)] or None
+        return [row for name, row in rows.items() if may_be_named(storage.name, name)] or None
 
     def _has_other_writer(self, spec: ServiceSpec, storage: Storage) -> bool:
         """Return whether a service gives up storage that another one continues to write to."""
@@ -421,9 +420,9 @@ def _has_same_files(old: Storage, new: Storage, path: str) -> bool:
     if old.kind is not new.kind:
         return False
     if old.kind is StorageKind.BIND:
-        return _may_expand(_locate(new, path), _locate(old, path))
+        return may_be_named(_locate(new, path), _locate(old, path))
     exports = export_of(old.mount), export_of(new.mount)
-    is_same = exports[0] == exports[1] if any(exports) else _may_expand(new.name, old.name)
+    is_same = exports[0] == exports[1] if any(exports) else may_be_named(new.name, old.name)
     return is_same and _locate(old, path) == _locate(new, path)
 
 
@@ -431,12 +430,6 @@ def _locate(storage: Storage, path: str) -> str:
     """Translate a path in a task to the path on the host, or in the volume."""
     root = storage.name if storage.kind is StorageKind.BIND else storage.mount.subpath
     return normalize_path(f"{root}/{posixpath.relpath(path, normalize_path(storage.mount.target))}")
-
-
-def _may_expand(template: str, name: str) -> bool:
-    if "{{" in template.replace(SLOT, "", 1):
-        return template == name or may_expand_to(template, name)
-    return template == name or find_slot_in_name(template, name) is not None
 
 
 def _may_start_empty(storage: Storage) -> bool:

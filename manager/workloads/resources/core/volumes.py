@@ -21,7 +21,7 @@ from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
-from skep.domain.storage import retained_targets
+from skep.domain.storage import may_be_named, retained_targets
 from skep.domain.volumes import is_node_local, volume_name_problem
 from skep.errors import invalid_field
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
@@ -97,10 +97,10 @@ def with_drivers(tx: Transaction, spec: ServiceSpec, field: str, stack: str = ""
     run = spec.task.run
     mounts = []
     for index, mount in enumerate(run.mounts):
-        if mount.kind is MountKind.VOLUME and mount.source and "{{" not in mount.source:
+        if mount.kind is MountKind.VOLUME and mount.source:
             path = f"{field}.task.run.mounts[{index}]"
             with rejections.attempt(tx):
-                mount = _with_driver(tx, mount, path, stack)
+                mount = mount if "{{" in mount.source else _with_driver(tx, mount, path, stack)
                 _check_engine(tx, spec, mount, path)
         mounts.append(mount)
     if tuple(mounts) == run.mounts:
@@ -133,14 +133,17 @@ def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> No
 
     Each engine stores its local volumes separately.
     """
-    row, current = view.named(Volume, mount.source), view.named(Service, spec.name)
-    if row is None or not is_node_local(mount) or mount.is_movable or mount.driver_options:
+    current = view.named(Service, spec.name)
+    if not is_node_local(mount) or mount.is_movable or mount.driver_options:
         return
     if current is not None and current.spec.task.engine == spec.task.engine:
         return
-    places = (*row.ledger.bound, *row.ledger.former)
-    engines = {place.copy.engine for place in places if place.service_name == spec.name} - {""}
-    if engines and spec.task.engine not in engines:
+    source = mount.source.replace("{{.Service.Name}}", spec.name)
+    for row in filter(None, view.all(Volume) if "{{" in source else [view.named(Volume, source)]):
+        places = (*row.ledger.bound, *row.ledger.former)
+        engines = {place.copy.engine for place in places if place.service_name == spec.name} - {""}
+        if not engines or spec.task.engine in engines or not may_be_named(source, row.name):
+            continue
         raise failed_precondition(
             f"{field}.source: volume {row.name!r} was created by engine {min(engines)!r} and "
             f"cannot be mounted by engine {spec.task.engine!r}; to keep the data, run 'skep "
