@@ -144,7 +144,7 @@ def _had_single_writer(service_name: str, name: str, records: Sequence[WriterRec
 def describe_contention(spec: ServiceSpec, storage: Storage, *, had_members: bool = False) -> str:
     """Explain why a spec cannot have several replicas, and what makes that possible.
 
-    `had_members` says that members wrote the data. Skep does not let a new name leave it behind.
+    `had_members` says that members wrote the data.
     """
     if not spec.mode.is_counted:
         count = "on every node"
@@ -167,8 +167,7 @@ def describe_contention(spec: ServiceSpec, storage: Storage, *, had_members: boo
         remedies.append(f"keep the data and add replicas {AS_MEMBERS}")
     if storage.mount.project is None:
         where = "path" if "/" in _identify(storage) else "name"
-        first = "remove the service and this storage, and then " if is_guarded else ""
-        remedies.append(f"{first}put {SLOT} in its {where} to start every replica without the data")
+        remedies.append(f"put {SLOT} in its {where} to start every replica without the data")
     if spec.mode.is_job:
         remedies.append("remove the job and create it again if concurrent writers are safe")
     elif not spec.has_members:

@@ -78,15 +78,15 @@ def test_a_preview_gets_the_name_of_a_removed_stack(cluster: LocalCluster) -> No
 
 def test_members_keep_or_discard_a_shared_volume(cluster: LocalCluster, tmp_path: Path) -> None:
     volumes, archive = {"db": {"driver": "shared"}}, {"data.tar": tmp_path / "data.tar"}
-    for name, choice, content in (("keep", 0, "saved"), ("discard", 1, "")):
+    for name, content in (("keep", "saved"), ("discard", "")):
         stack = Stack(cluster, name)
         stack.deploy({"db": writer("db")}, volumes=volumes)
         stack.shell("db", f"echo saved > {FILE}")
         stack.declare({"db": writer("db", x_members=True)}, volumes=volumes)
-        advice = stack.fail(*stack.deploy_command).split("to start without it")[choice]
-        for command in re.findall("'(skep (?:service|volume) .*?)'", advice):
+        advice = stack.fail(*stack.deploy_command)
+        for command in re.findall("'(skep (?:service|volume) .*?)'", advice) if content else ():
             stack.follow(command, "", *["-f"] * ("volume rm" in command), **archive)
-        stack.skep(*stack.deploy_command)
+        stack.skep(*stack.deploy_command, *([] if content else ["--accept-new-storage"]))
         assert stack.read("db") == content
 
 

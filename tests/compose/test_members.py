@@ -13,7 +13,7 @@ from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually, local_cluster
 from tests.support.servers import DEADLINE_S
 
-REFUSED = (5,)
+REFUSED, UNCONFIRMED = (5,), (2,)
 MEMBERS = "x-members: true"
 THREE = "deploy: {replicas: 3}"
 
@@ -69,7 +69,7 @@ def test_members_have_separate_names_nodes_and_volumes(cluster: Cluster) -> None
 
     project.skep("stack", "rm", "trio")
     write_stack(project, THREE)
-    assert "trio_data-{{.Task.Slot}}" in project.skep("deploy", "-p", "trio", codes=REFUSED)
+    assert "trio_data-{{.Task.Slot}}" in project.skep("deploy", "-p", "trio", codes=UNCONFIRMED)
     per_slot = '{name: "trio_data-{{.Task.Slot}}"}'
     write_stack(project, MEMBERS, THREE, name="pg")
     assert 'hostname: "db-{{.Task.Slot}}"' in project.skep("deploy", "-p", "trio", codes=REFUSED)
@@ -102,7 +102,7 @@ def test_steps_in_the_error_keep_the_data(
 
     write_stack(project, MEMBERS, THREE)
     setting = f"name: {json.dumps(volume)}"
-    assert f"set '{setting}'" in project.skep("deploy", "-p", stack, codes=REFUSED)
+    assert f"set '{setting}'" in project.skep("deploy", "-p", stack, codes=UNCONFIRMED)
     write_stack(project, MEMBERS, THREE, volume=f"{{{setting}}}")
     assert "'replicas: 1'" in project.skep("deploy", "-p", stack, codes=REFUSED)
     for keys in ((), (THREE,)):

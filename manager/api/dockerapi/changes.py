@@ -127,6 +127,9 @@ class WriteHandlers:
 
     async def _write_service(self, request: Request, service: Service) -> tuple[str, ...]:
         """Update or roll back a service, and return the notes on the change."""
+        # Docker's clients cannot confirm anything, but they print the warnings. They also ignore
+        # `x-members`, so an unchanged file would replace the volumes of members.
+        accept_new_storage = not service.spec.has_members
         if request.query.get("rollback") == "previous":
             if service.previous_revision is None:
                 message = f"service {service.id} does not have a previous spec"
@@ -135,7 +138,7 @@ class WriteHandlers:
                 request_id=self._new_id(),
                 ref=service.id,
                 version=service.version,
-                accept_new_storage=True,
+                accept_new_storage=accept_new_storage,
             )
             return (await self._call(f"{CONTROL}RollbackService", rollback, Service)).notes
         spec = self._parse_spec(request, service)
@@ -154,8 +157,7 @@ class WriteHandlers:
             spec=spec,
             version=service.version,
             stack=current_stack or requests.stack_from_labels(spec.labels),
-            # Docker's clients cannot confirm anything, but they print the warnings.
-            accept_new_storage=True,
+            accept_new_storage=accept_new_storage,
         )
         return (await self._call(f"{CONTROL}UpdateService", update, Service)).notes
 

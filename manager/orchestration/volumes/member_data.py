@@ -2,7 +2,8 @@
 
 Adding or removing `x-members` changes the default hostnames, and RabbitMQ and etcd would ignore or
 reject data that was written under another hostname. Such a change is therefore rejected if the
-service has members before or after it.
+service has members before or after it. Other volume names need the same confirmation as for any
+service, which an automatic rollback cannot give.
 
 Volumes outlive their service, so its removal records its hostname and image in them.
 """
@@ -35,12 +36,11 @@ from skep.domain.storage import (
     StorageKind,
     has_identity,
     may_be_named,
-    may_retain_anonymous_volumes,
     named_targets,
+    retained_targets,
     storage_of,
     writable_storage_of,
 )
-from skep.domain.writers import AS_MEMBERS
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
@@ -69,12 +69,21 @@ class DataGuard:
         self._stack = stack
         self._specs = specs
 
-    def find_problem(self, spec: ServiceSpec) -> str:
-        """Describe how a spec would separate its service from existing data, or return ""."""
+    def find_hostname_change(self, spec: ServiceSpec) -> str:
+        """Describe data that a spec would mount under another hostname, or return ""."""
         if spec.mode.is_job:
             return ""
-        service = self._view.named(Service, spec.name)
-        return next(self._check_change(service, spec) if service else self._check_new(spec), "")
+        if (service := self._view.named(Service, spec.name)) is None:
+            is_guarded = spec.has_members or self._has_member_data
+            data = self._list_inherited(spec) if is_guarded else ()
+        else:
+            is_guarded = _changes_members(service.spec, spec) and not self._undoes_update(
+                service, spec
+            )
+            data = _find_data(self._view, service, self._volumes) if is_guarded else ()
+        guarded = (item for item in data if spec.has_members or item.writer.has_members)
+        problems = (self._check_hostname(spec, item) for item in guarded if _keeps(spec, item))
+        return next(filter(None, problems), "")
 
     def find_early_growth(self, spec: ServiceSpec) -> str:
         """Describe new members that would start before the existing data is part of a cluster.
@@ -84,26 +93,17 @@ class DataGuard:
         """
         service = self._view.named(Service, spec.name)
         if service is None:
-            data = [
-                item
-                for item in self._unclaimed
-                if not item.writer.has_members
-                and _is_private(item, spec)
-                and (item.writer.service_name == spec.name or self._takes_over(spec, item))
-                and _writes(spec, item)
-            ]
-            count, step = len({item.slot for item in data}), "deploy x-members with"
-        elif spec.replicas <= service.spec.replicas:
-            return ""
-        elif not service.spec.has_members:
-            data = list(_find_data(self._view, service, self._volumes))
-            count = max(service.spec.replicas, len({item.slot for item in data}))
-            step = "deploy x-members with"
-        elif self._has_former_tasks(service):
-            data = list(_find_data(self._view, service, self._volumes))
-            count, step = service.spec.replicas, "finish the update that adds x-members with"
+            inherited = (item for item in self._list_inherited(spec) if _writes(spec, item))
+            data = [d for d in inherited if not d.writer.has_members and _is_private(d, spec)]
+        elif spec.replicas > service.spec.replicas and self._is_converting(service):
+            data = [d for d in _find_data(self._view, service, self._volumes) if _keeps(spec, d)]
         else:
             return ""
+        count = service.spec.replicas if service else 0
+        if service and service.spec.has_members:
+            step = "finish the update that adds x-members with"
+        else:
+            count, step = max(count, len({item.slot for item in data})), "deploy x-members with"
         if not data or spec.replicas <= count:
             return ""
         return (
@@ -111,50 +111,18 @@ class DataGuard:
             f"cluster without that data; first {step} 'replicas: {count}', and then add replicas"
         )
 
-    def _has_former_tasks(self, service: Service) -> bool:
-        """Return whether a task that is meant to run predates the addition of `x-members`."""
+    def _list_inherited(self, spec: ServiceSpec) -> Iterator[_SlotData]:
+        """Yield the data that a new service has written before, or takes over."""
+        for data in self._unclaimed:
+            if data.writer.service_name == spec.name or self._takes_over(spec, data):
+                yield data
+
+    def _is_converting(self, service: Service) -> bool:
+        """Return whether a service, or a task that is meant to run, is still without members."""
         tasks = self._view.tasks_of_service(service.id)
         revisions = {task.revision for task in tasks if task.is_wanted} - {service.task_revision}
         specs = (spec_of(self._view, service.id, number) for number in revisions)
-        return any(spec is not None and not spec.has_members for spec in specs)
-
-    def _check_change(self, service: Service, spec: ServiceSpec) -> Iterator[str]:
-        old = service.spec
-        if not (old.has_members or spec.has_members) or _identity(old) == _identity(spec):
-            return
-        known = {(storage.name, storage.mount.subpath) for storage in storage_of(old)}
-        added = [item for item in _list_data(spec) if (item.name, item.mount.subpath) not in known]
-        is_undo = self._undoes_update(service, spec)
-        for data in _find_data(self._view, service, self._volumes):
-            if not _keeps(spec, data):
-                if added or _is_anonymous(data):
-                    yield self._describe_switch(spec, data, added)
-            elif old.task.engine != spec.task.engine and data.volume and data.volume.ledger.bound:
-                yield (
-                    f"has data in volume {data.name}, which engine {spec.task.engine!r} cannot "
-                    f"mount; keep 'x-engine: {old.task.engine}'"
-                )
-            elif not is_undo:
-                yield from self._check_hostname(spec, data)
-        yield from self._check_namesakes(spec, added)
-
-    def _check_new(self, spec: ServiceSpec) -> Iterator[str]:
-        if not spec.has_members and not self._has_member_data:
-            return
-        mounted = _list_data(spec)
-        empty = [item for item in mounted if not self._has_data(item)]
-        for data in self._unclaimed:
-            if not (spec.has_members or data.writer.has_members):
-                continue
-            replacements = mounted if data.writer.has_members and not empty else empty
-            if data.writer.service_name != spec.name:
-                if self._takes_over(spec, data):
-                    yield from self._check_hostname(spec, data)
-            elif _keeps(spec, data):
-                yield from self._check_hostname(spec, data)
-            elif replacements and self._is_abandoned(data):
-                yield self._describe_switch(spec, data, replacements)
-        yield from self._check_namesakes(spec, empty)
+        return any(spec is not None and not spec.has_members for spec in (service.spec, *specs))
 
     def _takes_over(self, spec: ServiceSpec, data: _SlotData) -> bool:
         """Return whether a new service succeeds the writer of some data, as in a rename."""
@@ -172,39 +140,19 @@ class DataGuard:
         )
         return is_related and spec in writers and not has_other_heir
 
-    def _check_namesakes(self, spec: ServiceSpec, added: Sequence[Storage]) -> Iterator[str]:
-        """Find data in the volumes that the same key has with or without `x-members`.
-
-        This does not depend on the service's name, so it also covers renames and restored backups.
-        """
-        for storage in added:
-            if storage.kind is StorageKind.BIND or not storage.name.startswith(f"{self._stack}_"):
-                continue
-            for data in self._unclaimed:
-                is_split = spec.has_members and storage.name == f"{data.name}-{SLOT}"
-                is_joined = data.writer.has_members and find_slot_in_name(
-                    f"{storage.name}-{SLOT}", data.name
-                )
-                if (
-                    (is_split or is_joined)
-                    and self._is_abandoned(data)
-                    and not self._has_data(storage)
-                ):
-                    yield self._describe_switch(spec, data, [storage])
-
-    def _check_hostname(self, spec: ServiceSpec, data: _SlotData) -> Iterator[str]:
+    def _check_hostname(self, spec: ServiceSpec, data: _SlotData) -> str:
         writer = data.writer
         # Data cannot depend on a hostname that differs for each task.
         if not writer.hostname or any(word in writer.hostname for word in PER_TASK_TEMPLATES):
-            return
+            return ""
         numbers = (find_slot_in_name(item.name, data.name) for item in storage_of(spec))
         slot = next(filter(None, numbers), data.slot)
         old = expand_hostname(writer.hostname, writer.service_name, self._stack, data.slot)
         new = expand_hostname(spec.task.run.container.hostname, spec.name, self._stack, slot)
         if old == new:
-            return
+            return ""
         kept = writer.hostname.replace("{{.Service.Name}}", writer.service_name)
-        yield (
+        return (
             f"has data in {data.name} that was written with the hostname {old}, which would "
             f"become {new or 'a random name'}, and programs such as RabbitMQ and etcd do not "
             f"recognize their data under another hostname; set 'hostname: \"{kept}\"'. If the data "
@@ -261,93 +209,42 @@ class DataGuard:
             elif volume.driver == SHARED:
                 writers[""] = VolumeWriter(service_name="")
             for name, writer in writers.items():
-                default = [_find_trailing_number(volume.name) or 1]
-                slots = _list_written_slots(volume, name) or default
+                number = find_slot_in_name(f"{volume.name.rpartition('-')[0]}-{SLOT}", volume.name)
+                slots = _list_written_slots(volume, name) or [number or 1]
                 unclaimed += (_SlotData(volume.name, slot, writer, volume) for slot in slots)
         return unclaimed
 
-    def _has_data(self, storage: Storage) -> bool:
-        # A shared volume gets its row when it is deployed, so a row does not imply data.
-        return any(
-            may_mount(storage, volume.name) and (_list_written_slots(volume) or volume.last_writer)
-            for volume in self._volumes
-        )
-
-    def _is_abandoned(self, data: _SlotData) -> bool:
-        """Return whether data belongs to the stack, and no service in the request mounts it."""
-        volume = data.volume
-        if volume is not None and volume.stack not in ("", self._stack):
-            return False
-        storage = (item for spec in self._specs for item in storage_of(spec))
-        return not any(may_mount(item, data.name) for item in storage)
-
-    def _describe_switch(self, spec: ServiceSpec, data: _SlotData, added: Sequence[Storage]) -> str:
-        targets = {data.mount.target} if data.mount else set()
-        if data.volume is not None and data.volume.anonymous is not None:
-            targets.add(data.volume.anonymous.target)
-        new = min(added, key=lambda item: item.mount.target not in targets, default=None)
-        instead = "scratch volumes" if new is None else new.name.replace(SLOT, "N")
-        place = data.name if data.name.startswith("/") else f"volume {data.name}"
-        remove = f"'skep service rm {spec.name}'"
-        steps = [remove] if self._view.named(Service, spec.name) else []
-        if data.volume is not None:
-            more = (
-                " (and the volumes of the other slots)" if _template_of(data) != data.name else ""
-            )
-            steps.append(f"'skep volume rm {data.name}'{more}")
-        return (
-            f"has data in {place}, but would use {instead} instead; to keep the data, "
-            f"{self._describe_keeping(spec, data, new)}; to start without it, run "
-            f"{' and '.join(steps) or remove}, and deploy again"
-        )
-
-    def _describe_keeping(self, spec: ServiceSpec, data: _SlotData, new: Storage | None) -> str:
-        if new is None:
-            return "remove 'x-scratch-volumes'"
-        name, target = _template_of(data), new.mount.target
-        if data.name.startswith("/"):
-            return f"mount '{name}:{target}'"
-        is_shared = data.volume is None or data.volume.driver == SHARED
-        if is_shared and name == data.name and SLOT in new.name:
-            first = new.name.replace(SLOT, "1")
-            driver = f"'skep volume create --driver shared {first}'"
-            if data.volume is None or new.mount.driver != SHARED:
-                return f"move it to {first} while the service is removed"
-            return (
-                f"run 'skep service rm {spec.name}' if it exists, 'skep volume export {name} "
-                f"data.tar', {driver}, 'skep volume import {first} data.tar' and 'skep volume rm "
-                f"{name}', and deploy again"
-            )
-        advice = f"set 'name: \"{name}\"' on the top-level volume that is mounted at {target}"
-        if data.mount is not None and data.mount.subpath:
-            advice += f", with the subpath {data.mount.subpath}"
-        if SLOT in new.name and SLOT not in name and spec.replicas > 1:
-            # New members start first, and could form a cluster without the one that has the data.
-            advice += ", and add any new replicas in a later deploy"
-            if not spec.has_members or spec.task.placement.max_replicas_per_node != 1:
-                advice += f", {AS_MEMBERS}"
-        return advice
-
 
 def separates_from_data(view: View, service: Service, spec: ServiceSpec) -> bool:
-    """Return whether a manual rollback of a service to `spec` would be rejected."""
-    if not (service.spec.has_members or spec.has_members):
+    """Return whether `spec` would give members other storage, or another hostname for theirs."""
+    if not _changes_members(service.spec, spec):
         return False
-    return bool(DataGuard(view, stack_name(view, service), (spec,), ()).find_problem(spec))
+    old, new = ({(s.name, s.mount.subpath) for s in storage_of(at)} for at in (service.spec, spec))
+    data = list(_find_data(view, service, view.all(Volume)))
+    if data and service.spec.task.engine != spec.task.engine:
+        return True
+    # A rollback may drop a mount that the failed release has added.
+    if any(not _keeps(spec, item) for item in data if new - old or item.mount is None):
+        return True
+    return bool(DataGuard(view, stack_name(view, service), (spec,), ()).find_hostname_change(spec))
+
+
+def _changes_members(old: ServiceSpec, new: ServiceSpec) -> bool:
+    return (old.has_members or new.has_members) and _identity(old) != _identity(new)
+
+
+def _keeps(spec: ServiceSpec, data: _SlotData) -> bool:
+    """Return whether tasks of the spec still mount the data."""
+    for storage in storage_of(spec):
+        is_same_part = data.mount is None or data.mount.subpath == storage.mount.subpath
+        if is_same_part and may_mount(storage, data.name):
+            return True
+    return bool(data.volume and retained_targets(spec, (data.volume,)))
 
 
 def _identity(spec: ServiceSpec) -> tuple[object, ...]:
     task = spec.task
     return task.run.mounts, task.run.container.hostname, task.scratch_volumes, task.engine
-
-
-def _list_data(spec: ServiceSpec) -> list[Storage]:
-    """Return a service's named volumes, and the host paths that it writes to."""
-    return [
-        storage
-        for storage in storage_of(spec)
-        if storage.name and (storage.is_writable or storage.kind is not StorageKind.BIND)
-    ]
 
 
 def _writes(spec: ServiceSpec, data: _SlotData) -> bool:
@@ -360,36 +257,6 @@ def _is_private(data: _SlotData, spec: ServiceSpec) -> bool:
         return data.writer.service_name == spec.name
     is_shared = data.volume is None or data.volume.driver == SHARED
     return not is_shared or all(storage.name != data.name for storage in storage_of(spec))
-
-
-def _is_anonymous(data: _SlotData) -> bool:
-    return data.mount is None and data.volume is not None and data.volume.anonymous is not None
-
-
-def _keeps(spec: ServiceSpec, data: _SlotData) -> bool:
-    """Return whether tasks of the spec still mount the data."""
-    for storage in storage_of(spec):
-        is_same_part = data.mount is None or data.mount.subpath == storage.mount.subpath
-        if is_same_part and may_mount(storage, data.name):
-            return True
-    mount = data.volume.anonymous if data.volume and _is_anonymous(data) else None
-    return (
-        mount is not None
-        and may_retain_anonymous_volumes(spec)
-        and mount.target not in named_targets(spec)
-    )
-
-
-def _find_trailing_number(name: str) -> int | None:
-    return find_slot_in_name(f"{name.rpartition('-')[0]}-{SLOT}", name)
-
-
-def _template_of(data: _SlotData) -> str:
-    """Return the name under which a spec can mount the data of every slot."""
-    if data.mount is not None:
-        return data.mount.source
-    is_per_slot = _find_trailing_number(data.name) == data.slot and not _is_anonymous(data)
-    return f"{data.name.rpartition('-')[0]}-{SLOT}" if is_per_slot else data.name
 
 
 class _SlotData(NamedTuple):
@@ -411,10 +278,10 @@ def may_mount(storage: Storage, name: str) -> bool:
     return may_be_named(storage.name, name)
 
 
-def _list_written_slots(volume: Volume, service_name: str | None = None) -> list[int]:
+def _list_written_slots(volume: Volume, service_name: str) -> list[int]:
     """Return the slots that have written to a local volume, including those that have lost it."""
     slots = {(at.service_name, at.slot) for at in volume.ledger.bound if not at.is_read_only}
-    return sorted({slot for name, slot in slots if service_name in (None, name)})
+    return sorted({slot for name, slot in slots if name == service_name})
 
 
 def _find_data(view: View, service: Service, volumes: Iterable[Volume]) -> Iterator[_SlotData]:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from skep.manager.orchestration.orchestrator.core import downgrades
 from skep.manager.orchestration.volumes.member_data import DataGuard
+from skep.manager.workloads.mounts.core import plan
 from tests.sim.ablations.ablation import Ablation
 
 LEFT = ("has left its data",)
 
 MEMBER_DATA = {
     "adding members never switches to empty volumes": Ablation(
-        lambda patch: patch.setattr(DataGuard, "find_problem", lambda *_: ""),
+        lambda patch: patch.setattr(plan, "require_confirmation", lambda *_: None),
         "member-data",
         range(1),
         LEFT,

@@ -85,9 +85,7 @@ class _Operator:
     async def attempt(self, spec: ServiceSpec) -> None:
         """Deploy a spec that may be rejected or fail."""
         with contextlib.suppress(ClientError):
-            await self._client.stacks.deploy(
-                StackSpec(name="shop", services=(spec,)), accept_new_storage=True
-            )
+            await self._client.stacks.deploy(StackSpec(name="shop", services=(spec,)))
         await self._observe()
 
     async def _observe(self) -> None:

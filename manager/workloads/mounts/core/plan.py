@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from skep.domain.base import lookup, replace
+from skep.domain.members import SLOT
 from skep.domain.messages.control import DeployStackRequest, MountOutcome
 from skep.domain.project import display
 from skep.domain.rows.nodes import Node
@@ -52,6 +53,7 @@ from skep.manager.workloads.resources.core.writers import check_other_writers, h
 
 NewId = Callable[[], str]
 
+_MEMBER_SUFFIX = f"-{SLOT}"
 # Nobody reads hundreds of warnings, and an error must fit into a call's trailers.
 _NOTICES_LIMIT, _ERROR_NOTICES_LIMIT = 50, 5
 
@@ -219,7 +221,7 @@ def _is_written(tx: Transaction, stack: str, spec: ServiceSpec) -> bool:
 class _MountChange:
     """Data that a service's next spec does not have at the same path."""
 
-    service: str
+    spec: ServiceSpec
     target: str
     """The path in the task, or "" if only the bindings of a removed service are known."""
     previous: Storage
@@ -232,29 +234,49 @@ class _MountChange:
     def describe(self, view: View) -> str:
         """Say where the data stays, and how to get it back."""
         mount = self.previous.mount
-        source = _name_source(mount)
         place = join_names(sorted(row.name for row in self.volumes) or [self.previous.name])
         if self.previous.kind is not StorageKind.BIND:
-            place = source if mount.project else f"volume {place}"
+            place = _name_source(mount) if mount.project else f"volume {place}"
         if nodes := {name for row in self.volumes for name in _list_nodes(view, row)}:
             place += f" on {join_names(sorted(nodes))}"
+        data = f"its data at {self.target}, which stays"
         if not self.target:
-            return (
-                f"{self.service} will start without the data that an earlier service with this "
-                f"name left in {place}; to get it back, mount {source} again"
-            )
+            data = "the data that an earlier service left"
+        remedy = self._advise()
+        return f"{self.spec.name} will start without {data} in {place}; to get it back, {remedy}"
+
+    def _advise(self) -> str:
+        old, new, mount = self.previous, self.next, self.previous.mount
+        if self.target not in ("", normalize_path(mount.target)):
+            return f"remove the mount at {self.target}"
+        if new and new.name != old.name and StorageKind.BIND not in (old.kind, new.kind):
+            # `x-members` changes the default name of a volume, and not the mount in the file.
+            is_joined = may_be_named(new.name + _MEMBER_SUFFIX, old.name)
+            is_split = self.spec.has_members and new.name.endswith(_MEMBER_SUFFIX)
+            if is_split and new.kind is StorageKind.SHARED and SLOT not in old.name:
+                return self._advise_copying(new)
+            if is_joined or (is_split and not mount.subpath):
+                name = new.name + _MEMBER_SUFFIX if is_joined else old.name
+                return f"set 'name: \"{name}\"' on the volume that is mounted at {new.mount.target}"
+        source = _name_source(mount)
+        if not self.target:
+            return f"mount {source} again"
         if mount.subpath and not mount.project:
             source += f" with the subpath {mount.subpath}"
         elif mount.driver_options:
             source += " with its previous options"
-        remedy = f"mount {source} at {self.target} again"
-        if self.target != normalize_path(mount.target):
-            remedy = f"remove the mount at {self.target}"
-        elif self.next is not None and self.next.name != self.previous.name:
-            remedy += f", instead of {_name_source(self.next.mount)}"
+        instead = f", instead of {_name_source(new.mount)}" if new and new.name != old.name else ""
+        return f"mount {source} at {self.target} again{instead}"
+
+    def _advise_copying(self, new: Storage) -> str:
+        """Explain how the first member gets shared data. Under its old name, all would share it."""
+        name, first = self.previous.name, new.name.replace(SLOT, "1")
+        if not self.volumes or new.mount.driver != SHARED:
+            return f"move it to {first} while the service is removed"
         return (
-            f"{self.service} will start without its data at {self.target}, which stays in "
-            f"{place}; to get it back, {remedy}"
+            f"run 'skep service rm {self.spec.name}' if it exists, 'skep volume export {name} "
+            f"data.tar', 'skep volume create --driver shared {first}', 'skep volume import {first} "
+            f"data.tar' and 'skep volume rm {name}', and deploy again"
         )
 
 
@@ -280,7 +302,8 @@ def find_previous(
             previous |= {new.name: old for new in successors}
             continue
         for new in peers:
-            if has_same_image(old, new) and named_targets(old) <= named_targets(new):
+            is_alike = has_same_image(old, new) and named_targets(old) <= named_targets(new)
+            if is_alike or _list_volume_keys(old) & _list_volume_keys(new):
                 previous.setdefault(new.name, old)
     return previous
 
@@ -312,11 +335,12 @@ class _MountComparer:
                 continue
             is_handed_over = target not in after and self._has_other_writer(new, had[0])
             is_needed = not (is_handed_over or _is_disposable(old, had[0]))
-            yield _MountChange(new.name, target, had[0], next(iter(has), None), is_needed, volumes)
+            yield _MountChange(new, target, had[0], next(iter(has), None), is_needed, volumes)
 
     def _list_leftovers(self, new: ServiceSpec, *, is_known: bool) -> Iterator[_MountChange]:
-        """Yield the data of a removed service with the same name, whose targets are unknown."""
-        own = self._written.get(new.name, ())
+        """Yield the data of a removed predecessor, for which the targets are unknown."""
+        own = [*self._written.get(new.name, ())]
+        own += (row for row in self._list_namesakes(new) if row not in own)
         mounted = [item for items in self._index_mounts(new).values() for item in items]
         unused = (
             item for item in mounted if not any(may_be_named(item.name, row.name) for row in own)
@@ -327,7 +351,20 @@ class _MountComparer:
         is_needed = not is_known and empty is not None
         for row in own:
             if not (row.is_expired or any(may_be_named(item.name, row.name) for item in mounted)):
-                yield _MountChange(new.name, "", _as_storage(row), empty, is_needed, (row,))
+                yield _MountChange(new, "", _as_storage(row), empty, is_needed, (row,))
+
+    def _list_namesakes(self, spec: ServiceSpec) -> Iterator[Volume]:
+        """Yield the unmounted data that a spec's volumes had with or without `x-members`."""
+        for key in sorted(_list_volume_keys(spec)):
+            row = self._tx.base.named(Volume, key if spec.has_members else f"{key}-1")
+            if row is None or not (row.ledger.current or row.driver == SHARED):
+                continue
+            had_members = row.last_writer is not None and row.last_writer.has_members
+            mounted = (item.name for other in self._specs for item in storage_of(other))
+            if (spec.has_members or had_members) and not any(
+                may_be_named(name, row.name) for name in mounted
+            ):
+                yield row
 
     def _index_mounts(self, spec: ServiceSpec) -> dict[str, list[Storage]]:
         """Map each target to its storage: none, one, or a volume and the host path behind it."""
@@ -372,10 +409,12 @@ class _MountComparer:
 
     @cached_property
     def _written(self) -> dict[str, list[Volume]]:
-        """The local volumes and host paths that each service has had write access to."""
+        """The volumes and host paths that each service is known to have had write access to."""
         written: dict[str, list[Volume]] = {}
         for row in self._tx.all(Volume):
             names = {at.service_name for at in row.ledger.bound if not at.is_read_only}
+            if row.driver == SHARED and row.last_writer is not None:
+                names.add(row.last_writer.service_name)
             for name in names:
                 written.setdefault(name, []).append(row)
         return written
@@ -388,6 +427,16 @@ def _list_nodes(view: View, volume: Volume) -> Iterator[str]:
 
 def _name_source(mount: Mount) -> str:
     return display(mount.project.path) if mount.project else mount.source
+
+
+def _list_volume_keys(spec: ServiceSpec) -> set[str]:
+    """Return the names that a service's writable volumes have without `x-members`."""
+    items = (item for item in writable_storage_of(spec) if item.kind is not StorageKind.BIND)
+    return {
+        item.name.removesuffix(_MEMBER_SUFFIX)
+        for item in items
+        if item.name and not item.mount.subpath
+    }
 
 
 def _is_same(old: ServiceSpec, new: ServiceSpec) -> bool:

@@ -37,13 +37,13 @@ def check_members(
         is_rollback: Whether the specs have run before. Only the data is checked in that case.
 
     Raises:
-        CallError: A service would lose its data, its members do not fit on the nodes, or their
-            hostnames are in use.
+        CallError: A service would have another hostname for its data, its members do not fit on
+            the nodes, or their hostnames are in use.
     """
     guard = DataGuard(view, stack, tuple(specs.values()), removed)
     for field, spec in specs.items():
         with rejections.attempt(view):
-            if problem := guard.find_problem(spec):
+            if problem := guard.find_hostname_change(spec):
                 raise _rejection(spec, problem, f"{field}.has_members")
             if is_rollback:
                 continue

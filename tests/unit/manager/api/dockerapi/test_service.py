@@ -276,7 +276,7 @@ def test_second_writer_is_rejected_or_gets_a_warning() -> None:
     with_harness(body)
 
 
-def test_new_storage_only_gets_a_warning() -> None:
+def test_new_storage_only_gets_a_warning_except_for_members() -> None:
     def mounting(source: str) -> dict[str, object]:
         options = {"DriverConfig": {"Name": "shared"}}
         mount = {"Type": "volume", "Source": source, "Target": "/data", "VolumeOptions": options}
@@ -291,6 +291,15 @@ def test_new_storage_only_gets_a_warning() -> None:
                 "POST", "/services/db/update", mounting("new"), version=version, rollback=rollback
             )
             assert f"stays in volume {left}" in str(response["Warnings"])
+        (db,) = bench.store.tables.all(Service)
+        await bench.store.update(
+            partial(_write, replace(db, spec=replace(db.spec, has_members=True)))
+        )
+        version = str((await bench.request("GET", "/services/db"))[1]["Version"]["Index"])
+        _, error = await bench.request(
+            "POST", "/services/db/update", mounting("new"), version=version
+        )
+        assert "stays in volume old" in error["message"]
 
     with_harness(body)
 

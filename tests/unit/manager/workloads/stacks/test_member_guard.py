@@ -19,7 +19,7 @@ from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.options.docker import service_from_docker, service_to_docker
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume
+from skep.domain.rows.objects import AnonymousMount, Network, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, StackSpec
@@ -27,7 +27,8 @@ from skep.errors import CallError
 from skep.explain.storage import placement_notes
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.services import create_service, rollback_service, update_service
-from skep.manager.api.control.core.stacks import deploy_stack
+from skep.manager.api.control.core.stacks import deploy_stack, remove_stack
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.volumes.member_data import record_writer
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.volumes import describe_usage, remove_volume
@@ -64,7 +65,9 @@ class World:
         return service
 
     def deploy(self, spec: StackSpec, **options: Any) -> None:
-        deploy_stack(self.tx, DeployStackRequest(request_id="r", spec=spec, **options), self.new_id)
+        tx = Transaction(self.tx, self.tx.now_ns)
+        deploy_stack(tx, DeployStackRequest(request_id="r", spec=spec, **options), self.new_id)
+        self.tx = tx
 
     def settle(self) -> None:
         """Complete the updates that are in progress."""
@@ -74,7 +77,7 @@ class World:
 
     def write(self, name: str, *slots: int, on: str = "", **fields: Any) -> None:
         """Record that slots of the service have used a volume."""
-        places = tuple(copy_on(on or f"n{slot}", "shop_db", slot) for slot in slots)
+        places = tuple(copy_on(on or f"n{slot}", "shop_db", slot, engine=DOCKER) for slot in slots)
         self.tx.create(make_volume(name, ledger=build_ledger(*places), **fields))
         self.settle()
 
@@ -97,6 +100,9 @@ class World:
     def remove_stack(self) -> None:
         record_writer(self.tx, self.db)
         self.tx.remove(Service, self.db.id)
+        remove_stack(self.tx, RemoveRequest(request_id="r", ref="shop"))
+        for network in list(self.tx.all(Network)):
+            self.tx.remove(Network, network.id)
 
     def reject(self, spec: StackSpec, **options: Any) -> str:
         with pytest.raises(CallError) as caught:
@@ -119,7 +125,7 @@ def test_adding_members_requires_the_name_of_the_existing_volume(
     if is_removed:
         world.remove_stack()
     message = world.reject(parse(MEMBERS, THREE, name=name), prune=True)
-    assert "has data in volume shop_data, but would use shop_data-N" in message
+    assert "in volume shop_data on n1" in message
     assert "set 'name: \"shop_data\"'" in message
     message = world.reject(parse(MEMBERS, THREE, name=name, volume=KEPT), prune=True)
     assert "first deploy x-members with 'replicas: 1'" in message
@@ -143,18 +149,16 @@ def test_advice_for_a_single_member_leads_to_more_replicas(
     message = world.reject(parse(*keys, HOSTNAME, volume=KEPT))
     per_slot = parse(*keys, HOSTNAME, volume=PER_SLOT)
     if keeps_data:
-        for text in (message, world.reject(per_slot)):
-            assert "x-members with 'max_replicas_per_node: 1'" in text
+        assert "x-members with 'max_replicas_per_node: 1'" in message
+        assert "stays in volume shop_data on n1" in world.reject(per_slot)
         apart = STACKED.replace("node: 0", "node: 1")
         world.deploy(parse(MEMBERS, apart, HOSTNAME, volume=KEPT))
         [volume] = world.tx.all(Volume)
         assert [(at.slot, at.node_id) for at in volume.ledger.usable] == [(1, "n1")]
         assert [mount.source for mount in world.db.spec.task.run.mounts] == [volume.name]
     else:
-        assert "remove the service and this storage, and then put {{.Task.Slot}}" in message
-        world.remove_stack()
-        remove_volume(world.tx, RemoveRequest(request_id="r", ref="shop_data"))
-        world.deploy(per_slot)
+        assert "put {{.Task.Slot}}" in message
+        world.deploy(per_slot, accept_new_storage=True)
     assert world.db.spec.replicas == 3
 
 
@@ -213,7 +217,7 @@ def test_members_can_be_added_before_there_is_data(world: World) -> None:
 @pytest.mark.parametrize(
     ("mount", "name", "fields", "advice"),
     [
-        ("/var/db:/data", "/var/db", {}, "mount '/var/db:/data'"),
+        ("/var/db:/data", "/var/db", {"driver": "bind"}, "mount /var/db "),
         (
             "/data",
             "shop_db_data-1f2e3d4c",
@@ -267,6 +271,21 @@ def test_renamed_members_must_keep_their_hostnames(world: World, is_removed: boo
     world.deploy(parse(MEMBERS, THREE, HOSTNAME, name="pg"), prune=True)
 
 
+def test_renamed_members_with_another_image_are_guarded(world: World) -> None:
+    world.run_members()
+    spec = parse(THREE, name="pg")
+    spec = replace(spec, services=(with_value(spec.services[0], "task.run.image", "pg"),))
+    assert "stays in volume shop_data-1" in world.reject(spec, prune=True)
+
+
+def test_shared_volumes_of_removed_members_are_guarded(world: World) -> None:
+    world.deploy(parse(MEMBERS, volume="{driver: shared}"))
+    world.write("shop_data-1", driver="shared")
+    world.remove_stack()
+    assert "left in volume shop_data-1" in world.reject(parse(MEMBERS, volume="{name: other}"))
+    world.deploy(parse(MEMBERS, volume="{driver: shared}"))
+
+
 def test_removed_members_can_be_deployed_again(world: World) -> None:
     world.run_members()
     world.remove_stack()
@@ -310,11 +329,11 @@ def test_rollback_across_the_addition_is_allowed_only_until_it_completes(world: 
 def test_rollback_does_not_return_to_an_empty_volume(world: World) -> None:
     world.deploy(parse())
     world.run_members()
-    with pytest.raises(CallError, match="has data in volume shop_data-1, but would use shop_data "):
+    with pytest.raises(CallError, match="stays in volume shop_data-1, shop_data-2"):
         rollback_service(world.tx, RollbackServiceRequest(request_id="r", ref="shop_db"))
 
 
-def test_service_api_and_docker_api_are_guarded(world: World) -> None:
+def test_service_update_is_guarded_and_creation_warns(world: World) -> None:
     world.run_members()
     (plain,) = parse(THREE).services
     spec = service_from_docker(service_to_docker(plain), world.db.spec)
@@ -322,19 +341,20 @@ def test_service_api_and_docker_api_are_guarded(world: World) -> None:
     request = UpdateServiceRequest(
         request_id="r", ref="shop_db", spec=spec, version=world.db.version
     )
-    with pytest.raises(CallError, match="has data in volume shop_data-1"):
-        update_service(world.tx, request, world.new_id)
+    with pytest.raises(CallError, match="stays in volume shop_data-1"):
+        update_service(Transaction(world.tx, 0), request, world.new_id)
     world.remove_stack()
+    plain = with_value(plain, "task.networks", ())
     create = CreateServiceRequest(request_id="r", spec=plain, stack="shop")
-    with pytest.raises(CallError, match="has data in volume shop_data-1"):
-        create_service(world.tx, create, world.new_id)
+    notes = create_service(world.tx, create, world.new_id).notes
+    assert "left in volume shop_data-1" in " ".join(notes)
 
 
 def test_members_cannot_change_their_engine(world: World) -> None:
     world.run_members()
     text = "services: {db: {command: db, x-members: true, volumes: ['data:/data']}}"
     message = world.reject(load(text + "\nvolumes: {data: }").spec)
-    assert "keep 'x-engine: docker'" in message
+    assert "was created by engine 'docker'" in message
 
 
 def test_members_must_fit_on_the_nodes(world: World) -> None:
