@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.manager.operations.backups import capture
-from skep.manager.operations.backups.core import anomalies, dumps, steps
+from skep.manager.operations.backups.core import dumps, runs, steps
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -22,7 +22,7 @@ def _dump_whole_volumes(patch: pytest.MonkeyPatch) -> None:
 
 
 def _trust_every_backup(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(anomalies, "assess", lambda tx, backup: backup)
+    patch.setattr(runs, "assess", lambda tx, backup: backup)
 
 
 BACKUPS = {

@@ -15,7 +15,7 @@ from skep.manager.controllers.notifications.core.backups import observe_backups
 from skep.manager.controllers.notifications.core.conditions import State
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups import api
-from skep.manager.operations.backups.core import anomalies, catalog
+from skep.manager.operations.backups.core import catalog, runs
 from tests.support.ledger import build_ledger, lost_with
 from tests.unit.manager.operations.backups.leader import (
     BOTH,
@@ -50,7 +50,7 @@ def list_failing(leader: Leader) -> list[str]:
 
 
 def list_sizes_after_a_month(leader: Leader) -> list[int]:
-    tx = Transaction(leader.view, leader.store.wall_ns + anomalies.PIN_NS)
+    tx = Transaction(leader.view, leader.store.wall_ns + runs.PIN_NS)
     catalog.expire(tx, series_id := leader.health.series_id)
     return [row.size_bytes for row in catalog.list_backups(tx, series_id)]
 
@@ -91,7 +91,7 @@ async def test_tiny_and_gradual_changes_pin_nothing(leader: Leader) -> None:
 @pytest.mark.slow
 @with_leader
 async def test_pins_are_limited(leader: Leader) -> None:
-    with mock.patch.object(anomalies, "PINS_LIMIT", 2):
+    with mock.patch.object(runs, "PINS_LIMIT", 2):
         await save(leader, 10_001, 1, 10_002, 1, 10_003, 1, 1, 1)
     assert [row.size_bytes for row in leader.backups] == [10_001, 10_003, 1, 1]
 
