@@ -8,9 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from skep.domain.base import VolumeId
 from skep.domain.rows.ledger import Copy, CopyCondition, CopyEvidence, CopyRole, SurvivorPolicy
 from skep.domain.rows.objects import Volume
-from skep.manager.database.store.core.command import WireChange, decode_row
+from skep.manager.database.store.core.command import WireChange, decode_row, encode_row
 from tests.support.ledger import (
     build_ledger,
     check_ledger,
@@ -32,6 +33,11 @@ CASES: dict[str, tuple[dict[str, object], list[Copy]]] = {
         {"locations": [{**SLOT, "node_id": "n1"}], "copies": [PLACE | RECORD]},
         [copy_on("n1", "db", **RECORD)],
     ),
+    "latest binding": (
+        {"locations": [{**SLOT, "slot": slot, "node_id": f"n{slot % 2}"} for slot in (1, 2, 3)]},
+        [copy_on("n0", "db", 2), copy_on("n1", "db", 1), copy_on("n1", "db", 3)],
+    ),
+    "host path on another node": ({"name": "/srv", "survivors": [PLACE | RECORD]}, []),
     "former": (
         {"former_locations": [SLOT | PLACE]},
         [copy_on("n1", "db", engine="docker", role=CopyRole.FORMER)],
@@ -86,6 +92,11 @@ def test_old_fields_become_copies(case: str) -> None:
     volume = read_old(msgspec.msgpack.encode({"id": "v", "name": "data", **fields}))
     assert volume.ledger == build_ledger(*copies)
     check_ledger(volume)
+
+
+def test_the_old_form_has_an_engine_even_if_it_is_unknown() -> None:
+    volume = Volume(id=VolumeId("v"), name="data", ledger=build_ledger(unknown_on("n1")))
+    assert msgspec.msgpack.decode(encode_row(volume, 1).data)["copies"][0]["engine"] == ""
 
 
 @pytest.mark.slow
