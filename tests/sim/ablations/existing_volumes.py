@@ -63,7 +63,7 @@ EXISTING_VOLUMES = {
         ("next to another container",),
     ),
     "no task is placed on an unknown copy": Ablation(
-        lambda patch: patch.setattr(volumes, "_why_unknown", lambda *_: ""),
+        lambda patch: patch.setattr(volumes, "_why_occupied", lambda *_: ""),
         "unknown-copy",
         range(1),
         ("mounts an unknown copy",),
