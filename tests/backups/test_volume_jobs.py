@@ -185,6 +185,7 @@ def test_failed_restore_changes_nothing(node: Node, s3: S3Server) -> None:
         assert describe_tree(node.volume) == before
         assert os.listdir(node.volume.parent) == ["files"]
         assert node.run(BackupAction.CHECK_SPACE, snapshot_id=snapshot_id).must_discard
+        assert node.run(BackupAction.REVERT).has_previous_files
         node.shell("touch later")
         node.restore(snapshot_id, discard_previous=True)
         assert describe_tree(node.volume) == before

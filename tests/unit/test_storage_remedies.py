@@ -79,6 +79,9 @@ REMEDIES = {
     "unit/cli/test_copy_conditions.py::test_each_choice_leads_to_its_data": ("volume recover",),
     "unit/manager/workloads/authorization/test_ownership.py"
     "::test_later_stack_with_a_nested_name_does_not_use_a_volume_silently": ("stack deploy",),
+    "unit/cli/test_copy_conditions.py::test_existing_files_must_join_the_other_volumes": (
+        "volume export --raw --node",
+    ),
 }
 """The commands that each test carries out, without their arguments."""
 

@@ -227,7 +227,7 @@ async def _follow(
         if (status := (operation.phase, operation.waiting_for)) != reported:
             reported = status
             await link.notify(operation_id)
-        export = operation.backup and operation.backup.export
+        export = operation.backup.export if operation.backup else None
         if (export and export.is_sent) or (operation.is_finished and not operation.error):
             await link.write(ExecOutput(exit_code=0))
             return

@@ -102,7 +102,8 @@ async def run_current_job(
             is_corrupt=failure is Failure.DAMAGED,
             restriction=of_failure(failure),
         )
-    return JobResult(retained=next(iter(result.retained), None))
+    retained = next(iter(result.retained), None)
+    return JobResult(retained=retained, has_previous_files=result.has_previous_files)
 
 
 async def _must_discard(

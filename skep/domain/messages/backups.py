@@ -149,6 +149,8 @@ class BackupResult(Struct, frozen=True, kw_only=True):
     """For the SAVE actions, whether the node has the volume with an admin-only driver or option."""
     is_admin_task: bool = False
     """For SAVE_DUMP, whether the task mounts any such volume."""
+    has_previous_files: bool = False
+    """For REVERT, whether it is certain that `discard_previous` has deleted nothing."""
 
 
 FAILURE_OUTPUT_LIMIT = 2000

@@ -43,7 +43,7 @@ class Nodes:
     def __init__(self) -> None:
         self.actions: list[str] = []
         self.jobs: list[BackupJob] = []
-        self.must_discard = False
+        self.must_discard = self.has_previous_files = False
         self.failing: dict[str, Code] = {}
 
     async def run_job(
@@ -55,7 +55,11 @@ class Nodes:
             raise CallError(self.failing[job.action.value], "the disk failed")
         is_last = job.action in (BackupAction.COMMIT, BackupAction.REVERT)
         retained = (RetainedFiles(id=job.operation_id, size_bytes=2048),) * (is_last and job.retain)
-        return BackupResult(retained=retained, must_discard=self.must_discard)
+        return BackupResult(
+            retained=retained,
+            must_discard=self.must_discard,
+            has_previous_files=self.has_previous_files,
+        )
 
 
 @pytest.fixture(autouse=True)

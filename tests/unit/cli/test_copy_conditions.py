@@ -508,7 +508,7 @@ def test_volumes_are_recovered_in_any_order_or_together(
     assert shop.read() == {"/data": SAVED, "/logs": EMPTY}
 
 
-def test_existing_files_must_be_on_the_node_of_the_other_volumes(shell: Shell) -> None:
+def test_existing_files_must_join_the_other_volumes(shell: Shell) -> None:
     shop = Shop(shell, logs=True)
     shop.enter(move)
     assert shop.run("volume recover {name} " + ELSEWHERE) != 0

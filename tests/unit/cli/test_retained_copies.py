@@ -163,3 +163,13 @@ def test_recovery_of_several_volumes_deletes_nothing_first(shell: Shell, nodes: 
     succeed(shell, "volume recover shop_db --latest -y --no-retain")
     assert nodes.actions.count("stage") == 2
     assert not any(job.can_discard or job.discard_previous for job in nodes.jobs)
+
+
+@pytest.mark.slow
+def test_waiver_that_fails_before_deleting_leaves_the_data_usable(
+    shell: Shell, nodes: Nodes
+) -> None:
+    nodes.must_discard = nodes.has_previous_files = True
+    nodes.failing["stage"] = Code.FAILED_PRECONDITION
+    assert "has its previous data" in fail(shell, "backup restore shop_data -y --no-retain")
+    shell.cluster.wait_until(lambda: is_running(shell, "shop_db"))

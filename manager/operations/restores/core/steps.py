@@ -114,6 +114,8 @@ class JobResult(NamedTuple):
     output: Text = ""
     must_discard: bool = False
     """Whether nothing was staged, because the previous files must be deleted first."""
+    has_previous_files: bool = False
+    """Whether a revert has found that they were not deleted after all."""
     retained: RetainedFiles | None = None
     restriction: DataRestriction | None = None
     """Limits who may read what `error` quotes."""
@@ -175,6 +177,8 @@ def record_result(step: Step[Restore], result: JobResult) -> None:
         parts, index = list(restore.parts), restore.part_index
         if step.phase in admission.CLEANUP_PHASES:
             _record_retained(step, parts[index], result.retained)
+            if result.has_previous_files:
+                parts[index] = replace(parts[index], discards_previous=False)
         elif result.must_discard and restore.no_retain:
             parts[index] = replace(parts[index], discards_previous=True)
         step.update(parts=tuple(parts), part_index=index + 1)
@@ -307,7 +311,6 @@ def _await_stop(step: Step[Restore]) -> None:
         if is_in_place:
             partial = volume.ledger.partial_nodes
             was_partial = restore.node_id in partial if volume.ledger.usable else bool(partial)
-            was_partial |= restore.discards_previous
             step.update(parts=(replace(restore.parts[0], was_partial=was_partial),))
         step.update(is_swapped=True)
         enter(step, OperationPhase.SWAPPING)
@@ -590,7 +593,7 @@ def finish(step: Step[Restore], *, is_reverted: bool = True) -> None:
             tx.remove(Volume, volume.id)
     elif restore.target is RestoreTarget.SCRATCH or (error and restore.target is RestoreTarget.NEW):
         _discard_volume(step, volume)
-    elif error and part.was_partial:
+    elif error and (part.was_partial or (restore.has_displaced_data and part.discards_previous)):
         _mark_partial(tx, restore, part)
 
 

@@ -25,6 +25,7 @@ from pathlib import Path
 
 import msgspec
 
+from skep.domain.base import replace
 from skep.domain.messages.backups import BackupResult, RetainedFiles
 from skep.errors import Rejected
 from skep.restic.errors import Failure, ResticError
@@ -136,7 +137,8 @@ def _run(stack: contextlib.ExitStack, request: HelperRequest) -> BackupResult:
         case jobs.Revert():
             workspace.revert(job.operation_id, retain=action.retain)
             trees.record_reverted(data, job.operation_id)
-            return _describe_retained(workspace, job.operation_id)
+            result = _describe_retained(workspace, job.operation_id)
+            return replace(result, has_previous_files=workspace.is_uncleared())
         case _:
             raise AssertionError(action)
     return BackupResult()

@@ -61,6 +61,7 @@ class Phase(enum.Enum):
     INSTALLING_OLD = "installing-old"
 
 
+_CLEARING = "_clearing"
 _SETTLED = (None, Phase.STAGED, Phase.SWAPPED)
 
 
@@ -91,11 +92,20 @@ class Workspace:
         return measure(self._volume)
 
     def clear(self) -> None:
-        """Delete the volume's files. No task may be using the volume."""
+        """Delete the volume's files during staging. No task may be using the volume."""
         if _exists(self._volume):
+            workspace = self._open(self._parent, self._name)
+            Path(workspace, _CLEARING).mkdir(exist_ok=True)
+            sync(workspace)
             directory = self._open(*self._volume)
             for name in set(os.listdir(directory)) - {self._name}:
                 delete_tree(directory, name)
+            sync(directory)
+            Path(workspace, _CLEARING).rmdir()
+
+    def is_uncleared(self) -> bool:
+        """Return whether the volume has files, other than the remains of an unfinished `clear`."""
+        return self.has_files() and not _exists((self._parent, f"{self._name}/{_CLEARING}"))
 
     def copy_attributes(self, directory: str, name: str) -> None:
         """Give an entry of an open directory the owner and mode of the volume."""

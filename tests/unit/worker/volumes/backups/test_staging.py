@@ -233,3 +233,24 @@ def test_symbolic_links_are_not_followed(tmp_path: Path) -> None:
         with pytest.raises(NotADirectoryError):
             stage(workspace)
     assert read(outside) == OLD
+
+
+@pytest.mark.parametrize("is_mount_point", [False, True])
+@pytest.mark.parametrize("deleted", [0, 1, 2])
+def test_any_deletion_is_known_after_a_revert(
+    tmp_path: Path, deleted: int, *, is_mount_point: bool
+) -> None:
+    with open_workspace(volume := tmp_path / "volume", is_mount_point=is_mount_point) as workspace:
+        workspace.start_staging("op", "snapshot")
+        results = [mock.DEFAULT] * deleted + [InterruptedError]
+        delete = mock.Mock(wraps=staging.delete_tree, side_effect=results)
+        with (
+            mock.patch.object(staging, "delete_tree", delete),
+            contextlib.suppress(InterruptedError),
+        ):
+            if deleted:
+                workspace.clear()
+        stage(workspace)
+        workspace.swap("op")
+        workspace.revert("op")
+        assert (len(read(volume)[1]), workspace.is_uncleared()) == (2 - deleted, not deleted)
