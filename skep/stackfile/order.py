@@ -25,7 +25,7 @@ from skep.stackfile.namespaces import SharedNamespace
 from skep.stackfile.reader import Cursor, Fields
 from skep.stackfile.variables import PROFILES_VARIABLE
 
-_FROM = "depends_on"
+KEY = "depends_on"
 _CONDITIONS = {condition.value: condition for condition in Condition}
 _JOBS = {
     ServiceMode.REPLICATED: ServiceMode.REPLICATED_JOB,
@@ -110,13 +110,11 @@ def _dependency_entries(service: Cursor) -> dict[str, Cursor]:
     """Return a service's dependencies in the long syntax, keyed by dependency name."""
     is_map = isinstance(service.node, nodes.Mapping)
     by_key = {key.text: cursor for key, cursor in service.entries()} if is_map else {}
-    cursor = by_key.get(_FROM)
+    cursor = by_key.get(KEY)
     if cursor is None or cursor.is_null:
         return {}
     if cursor.is_scalar:
-        raise cursor.error(
-            f"{_FROM} must be a list of services, or a map of services to conditions"
-        )
+        raise cursor.error(f"{KEY} must be a list of services, or a map of services to conditions")
     for item in cursor.items() if cursor.is_list else ():
         item.text()
     cursor = replace(cursor, node=dependencies_by_name(cursor.node))
@@ -169,7 +167,7 @@ def _check_cycles(
         cursor = cursors[cycle[0], cycle[1]]
         names = " -> ".join(name.removeprefix(prefix) for name in cycle)
         edges = set(itertools.pairwise(cycle))
-        advice = f"remove one {_FROM} entry"
+        advice = f"remove one {KEY} entry"
         for shared in (item for item in namespaces if (item.service, item.owner) in edges):
             name, owner = shared.service.removeprefix(prefix), shared.owner.removeprefix(prefix)
             advice = (

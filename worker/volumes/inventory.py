@@ -226,10 +226,7 @@ class Inventory:
         if marker is None or marker.is_replacing or marker.id != known.marker.id:
             return
         bound = rules.bind(marker, on_disk)
-        is_moved = bound != marker or (on_disk.directory, on_disk.boot) != (
-            known.directory,
-            known.boot,
-        )
+        is_moved = (bound, on_disk.directory, on_disk.boot) != (marker, known.directory, known.boot)
         # The marker is behind if its disk was not mounted when the last writer was released.
         if (is_moved or marker.generation < known.generation) and not rules.is_stale(
             on_disk, marker, known

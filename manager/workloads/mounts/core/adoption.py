@@ -443,9 +443,7 @@ def _adopt_unused(tx: Transaction, name: str, survey: PathSurvey) -> tuple[str, 
         if (copies := inventory.find_unknown(name, engine))
         for node_id in inventory.list_distinct(copies, engine)
     ]
-    candidates = [(node_id, copy) for node_id, copy in candidates if has_data(copy)] or candidates[
-        :1
-    ]
+    candidates = [(id_, copy) for id_, copy in candidates if has_data(copy)] or candidates[:1]
     silent = {node_id for engine in ENGINES for node_id in inventory.list_silent(engine)}
     notes = [_describe_silence(inventory, silent, [name])] if silent else []
     if not candidates:
