@@ -12,10 +12,12 @@ import errno
 import fcntl
 import os
 import socket
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
+
+from skep.runtime.diskwork import open_fd
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -112,14 +114,9 @@ def enter(path: Path | str) -> None:
         _check(_libc.setns(fd, CLONE_NEWNET), f"enter {path}")
 
 
-@contextlib.contextmanager
-def open_namespace(path: Path | str) -> Iterator[int]:
+def open_namespace(path: Path | str) -> contextlib.AbstractContextManager[int]:
     """Open a namespace file and yield its descriptor. Raises OSError on failure."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
+    return open_fd(path, os.O_RDONLY)
 
 
 def is_namespace(path: Path) -> bool:

@@ -1,7 +1,8 @@
-"""Durable file operations, which `skep.runtime.disk` runs in its thread."""
+"""Blocking file operations. `skep.runtime.disk` runs them in its thread."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -24,6 +25,18 @@ def slices(parts: Iterable[bytes]) -> Iterator[bytes]:
             yield b"".join(pending)
             pending, size = [], 0
     yield b"".join(pending)
+
+
+@contextlib.contextmanager
+def open_fd(
+    path: Path | str, flags: int, mode: int = 0o777, *, dir_fd: int | None = None
+) -> Iterator[int]:
+    """Like `os.open`, but close the descriptor on exit. Child processes do not inherit it."""
+    fd = os.open(path, flags | os.O_CLOEXEC, mode, dir_fd=dir_fd)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
 
 
 def write_all(fd: int, data: bytes) -> None:
@@ -115,11 +128,8 @@ def make_directory(path: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Sync a directory, which makes its entries durable."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_RDONLY | os.O_DIRECTORY) as fd:
         os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def read_at(fd: int, offset: int, size: int) -> bytes:

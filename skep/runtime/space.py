@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from skep.runtime.diskwork import open_fd
 from skep.runtime.pressure import FULL_BYTES, FULL_INODES, DiskUsage
 
 BLOCK_BYTES = 4096
@@ -159,12 +160,9 @@ class SpaceGuard:
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    fd = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open_fd(directory, os.O_RDONLY) as fd:
         fcntl.flock(fd, fcntl.LOCK_EX)
         yield
-    finally:
-        os.close(fd)
 
 
 def _sum_reservations(ledger: Path, prefix: str) -> int:

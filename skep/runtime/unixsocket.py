@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from skep.runtime.diskwork import open_fd
+
 # Options for asyncio servers. Python 3.13 and later would otherwise remove the path that the socket
 # was bound with, which is a short alias that is no longer valid.
 KEEP_PATH: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
@@ -41,8 +43,5 @@ def short_path(path: Path) -> Iterator[str]:
     Raises:
         OSError: The parent directory does not exist.
     """
-    directory_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_fd(path.parent, os.O_PATH | os.O_DIRECTORY) as directory_fd:
         yield f"/proc/self/fd/{directory_fd}/{path.name}"
-    finally:
-        os.close(directory_fd)

@@ -24,6 +24,7 @@ from skep.explain.text import pluralize
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.snapshot import Loader
 from skep.manager.database.store.core.tables import TABLES
+from skep.runtime.diskwork import sync_directory
 
 STDOUT = "-"
 # An election can interrupt a backup, but repeated elections indicate a problem.
@@ -87,11 +88,7 @@ def open_atomic(path: str) -> Iterator[BinaryIO]:
         temporary.replace(target)
     finally:
         temporary.unlink(missing_ok=True)
-    directory_fd = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory_fd)
-    finally:
-        os.close(directory_fd)
+    sync_directory(target.parent)
 
 
 def verify(path: str, key_file: str | None) -> None:

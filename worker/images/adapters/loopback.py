@@ -11,6 +11,8 @@ import os
 import socket
 import struct
 
+from skep.runtime.diskwork import open_fd
+
 LOOPBACK = "127.0.0.1"
 BACKLOG = 128
 _CREDENTIALS = struct.Struct("3i")
@@ -57,11 +59,8 @@ def _listen() -> socket.socket:
 
 
 def _listen_in(namespace: str) -> socket.socket:
-    namespace_fd = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open_fd(namespace, os.O_RDONLY) as namespace_fd:
         if ctypes.CDLL(None, use_errno=True).setns(namespace_fd, _CLONE_NEWNET) != 0:
             number = ctypes.get_errno()
             raise OSError(number, f"{namespace}: {os.strerror(number)}")
         return _listen()
-    finally:
-        os.close(namespace_fd)

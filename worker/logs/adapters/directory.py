@@ -7,12 +7,13 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
 from skep.runtime import diskwork
+from skep.runtime.diskwork import open_fd
 from skep.runtime.pressure import Pressure, reserve_of
 
 T = TypeVar("T")
@@ -84,14 +85,9 @@ class LogDirectory:
         with contextlib.suppress(FileNotFoundError), self.opened() as directory:
             os.unlink(_validate(name), dir_fd=directory)
 
-    @contextlib.contextmanager
-    def opened(self) -> Iterator[int]:
+    def opened(self) -> contextlib.AbstractContextManager[int]:
         """Provide a file descriptor of the directory."""
-        fd = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY | _FLAGS)
-        try:
-            yield fd
-        finally:
-            os.close(fd)
+        return open_fd(self._path, os.O_RDONLY | os.O_DIRECTORY | _FLAGS)
 
 
 def _validate(name: str) -> str:

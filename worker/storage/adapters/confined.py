@@ -39,6 +39,7 @@ from skep.identity import certificates
 from skep.identity.adapters.credentials import replace_file
 from skep.runtime.beneath import walk_beneath
 from skep.runtime.confinement import kernel
+from skep.runtime.diskwork import open_fd
 from skep.worker.storage.adapters.directories import delete
 from skep.worker.storage.adapters.sandbox import FUSE_DEV_IOC_CLONE, Sandbox
 from skep.worker.storage.core import gluster
@@ -389,12 +390,9 @@ def _read(fd: int) -> str:
 
 
 def _truncate(name: str, parent_fd: int) -> None:
-    fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
-    try:
+    with open_fd(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent_fd) as fd:
         if stat.S_ISREG(os.fstat(fd).st_mode):
             os.truncate(f"/proc/self/fd/{fd}", 0)
-    finally:
-        os.close(fd)
 
 
 class GlusterKeys:

@@ -37,6 +37,7 @@ from skep.errors import Retryable
 from skep.runtime import diskwork, quarantine
 from skep.runtime.backoff import next_delay
 from skep.runtime.beneath import open_beneath, walk_beneath
+from skep.runtime.diskwork import open_fd
 from skep.worker.storage.adapters.confined import (
     CLIENT,
     CLIENT_UID,
@@ -573,15 +574,12 @@ class Gluster:
         """
         if not _is_mounted(self._mount):
             return
-        mount_fd = os.open(self._mount, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with open_fd(self._mount, os.O_RDONLY | os.O_DIRECTORY) as mount_fd:
             # The volume may have been unmounted since the check, so verify what the descriptor
             # refers to.
             if os.fstat(mount_fd).st_dev != self._mount.parent.stat().st_dev:
                 with contextlib.suppress(FileExistsError):
                     os.mkdir(VOLUMES, 0o700, dir_fd=mount_fd)
-        finally:
-            os.close(mount_fd)
 
 
 def _check_unused() -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 from skep.netproxy.kernel.bpf.adapters import bpf
+from skep.runtime.diskwork import open_fd
 
 # Mount points of the cgroup v2 hierarchy in unified and hybrid mode.
 ROOTS = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
@@ -50,14 +51,9 @@ def remove(directory: Path) -> None:
             path.rmdir()
 
 
-@contextlib.contextmanager
-def opened(directory: Path) -> Iterator[int]:
+def opened(directory: Path) -> contextlib.AbstractContextManager[int]:
     """Yield a file descriptor of the cgroup for attaching programs. Raises OSError."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
+    return open_fd(directory, os.O_RDONLY | os.O_DIRECTORY)
 
 
 def programs_on(cgroup: int, attach_types: Iterable[int]) -> list[AttachedProgram]:

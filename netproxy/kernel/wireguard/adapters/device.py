@@ -41,6 +41,7 @@ from skep.netproxy.kernel.wireguard.core import Change, Device, Tunnel, TunnelPe
 from skep.netproxy.linux import keyprocess, netns
 from skep.netproxy.linux.netlink import Netlink
 from skep.runtime import quarantine
+from skep.runtime.diskwork import open_fd
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -161,11 +162,8 @@ def _try_kernel() -> None:
 
 
 def _try_tun() -> None:
-    fd = os.open(TUN, os.O_RDWR | os.O_CLOEXEC)
-    try:
+    with open_fd(TUN, os.O_RDWR) as fd:
         fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", b"probe", _IFF_TUN))
-    finally:
-        os.close(fd)
 
 
 class WireGuard:

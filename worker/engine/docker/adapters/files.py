@@ -22,6 +22,7 @@ from skep.errors import Rejected, Retryable
 from skep.explain.text import data_size
 from skep.runtime import quarantine
 from skep.runtime.confinement import kernel
+from skep.runtime.diskwork import open_fd, write_all
 from skep.worker.engine.adapters.secret_store import is_in_memory
 from skep.worker.engine.docker.core.mounts import FileMount, TaskFile, parse_owner
 from skep.worker.engine.docker.core.records import (
@@ -239,15 +240,10 @@ class ContainerFiles:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         path = directory / str(number)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        fd = os.open(path, flags, 0o600)
-        try:
-            view = memoryview(file.data)
-            while view:
-                view = view[os.write(fd, view) :]
+        with open_fd(path, flags, 0o600) as fd:
+            write_all(fd, file.data)
             os.fchown(fd, *parse_owner(file.reference))
             os.fchmod(fd, file.reference.mode & ~(stat.S_ISUID | stat.S_ISGID))
-        finally:
-            os.close(fd)
         return FileMount(source=str(path), target=file.target)
 
 

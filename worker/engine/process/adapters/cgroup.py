@@ -17,6 +17,7 @@ from pathlib import Path
 
 from skep.domain.base import TaskId
 from skep.domain.spec.service import Resources
+from skep.runtime.diskwork import open_fd
 from skep.runtime.pidfd import open_process
 from skep.worker.engine.process.adapters.proc import kill_until_gone
 from skep.worker.storage.adapters.directories import read_mounts
@@ -226,11 +227,8 @@ def _make_directory(directory: Path) -> None:
 
 
 def _write(path: Path, text: str) -> None:
-    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_WRONLY) as fd:
         os.write(fd, text.encode())
-    finally:
-        os.close(fd)
 
 
 def _list_subdirectories(directory: Path) -> list[Path]:

@@ -15,6 +15,7 @@ from skep.domain.base import Pairs, TaskId, decoder, encode, pairs
 from skep.domain.options.templates import expand_run
 from skep.domain.spec.service import RunSpec
 from skep.runtime import quarantine
+from skep.runtime.diskwork import open_fd
 from skep.worker.engine.adapters import secret_store
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.process.core.environment import environment_script
@@ -185,23 +186,17 @@ def read_exit(directory: Path) -> ExitRecord | None:
 def write_exit(directory: Path, record: ExitRecord) -> None:
     """Write a task's exit status atomically and durably."""
     temporary = directory / (EXIT_FILE + ".new")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
+    with open_fd(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600) as fd:
         os.write(fd, format_exit(record).encode())
         os.fsync(fd)
-    finally:
-        os.close(fd)
     temporary.rename(directory / EXIT_FILE)
     sync_path(directory)
 
 
 def sync_path(path: Path) -> None:
     """Flush a file or directory to disk."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_RDONLY) as fd:
         os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def list_tasks(root: Path) -> list[TaskId]:

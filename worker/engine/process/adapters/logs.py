@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from skep.domain.spec.service import LogPolicy
+from skep.runtime.diskwork import open_fd
 from skep.worker.engine.process.core.records import STDERR_FILE, STDOUT_FILE
 
 log = logging.getLogger(__name__)
@@ -79,13 +80,10 @@ def open_regular_file(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
     """Open a regular file and yield its descriptor. Raises OSError for any other file type."""
     # Without O_NONBLOCK, opening a FIFO at this path would block until its other end is opened.
     flags |= os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-    fd = os.open(path, flags, 0o600)
-    try:
+    with open_fd(path, flags, 0o600) as fd:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             raise OSError(errno.EINVAL, "not a regular file", str(path))
         yield fd
-    finally:
-        os.close(fd)
 
 
 def is_over_limit(status: os.stat_result, policy: LogPolicy) -> bool:

@@ -9,6 +9,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 
+from skep.runtime.diskwork import open_fd
 from skep.worker.engine.process.adapters import proc
 from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.launch import Tools, has_pid_namespace
@@ -24,13 +25,10 @@ def open_namespace(task: TrackedTask, tools: Tools) -> Iterator[tuple[int, ...]]
     if main is None or not has_pid_namespace(task.record, tools):
         yield ()
         return
-    fd = os.open(f"/proc/{main.shim_pid}/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open_fd(f"/proc/{main.shim_pid}/ns/pid", os.O_RDONLY) as fd:
         # If the shim is still alive, its PID had not been reused when the namespace was opened.
         shim = proc.open_shim(main)
         if shim is None:
             raise ProcessLookupError("the task has already exited")
         os.close(shim)
         yield (fd,)
-    finally:
-        os.close(fd)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from skep.runtime import quarantine
+from skep.runtime.diskwork import open_fd
 from skep.runtime.env import Clock
 from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.process.adapters import files, programs
@@ -112,11 +113,8 @@ def _spawn(
         umask=UMASK,
         creates_pid_namespace=has_pid_namespace(record, tools),
     )
-    log = os.open(directory / SHIM_LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
-    try:
+    with open_fd(directory / SHIM_LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as log:
         running = programs.start(tools.launcher, program, (*stdio, log))
-    finally:
-        os.close(log)
     # The shim is watched by PID, the same way as an adopted shim.
     running.release()
     return running.pid

@@ -17,6 +17,7 @@ from skep.domain.options.confinement import COMMON_USERS
 from skep.domain.system_users import SYSTEM_UIDS
 from skep.errors import Rejected
 from skep.runtime.beneath import walk_beneath
+from skep.runtime.diskwork import open_fd
 from skep.worker.engine.process.adapters import host
 from skep.worker.engine.process.core.records import UserIds
 
@@ -96,9 +97,6 @@ def chown_volume(directory: str, user: UserIds, is_former: Callable[[int], bool]
 
 
 def _chown(name: str, user: UserIds, is_former: Callable[[int], bool], dir_fd: int | None) -> None:
-    fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=dir_fd)
-    try:
+    with open_fd(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=dir_fd) as fd:
         if is_former(os.fstat(fd).st_uid):
             os.chown(f"/proc/self/fd/{fd}", user.uid, user.gid)
-    finally:
-        os.close(fd)

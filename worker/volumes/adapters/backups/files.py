@@ -36,6 +36,7 @@ from skep.restic.errors import Failure, ResticError
 from skep.restic.runner import Restic, Volume
 from skep.runtime.beneath import Entry, open_beneath, walk_beneath
 from skep.runtime.confinement.grant import Grant, confine, locate_volume
+from skep.runtime.diskwork import open_fd
 from skep.runtime.space import SpaceGuard
 from skep.worker.core.archives import (
     CREATE_COMMAND,
@@ -467,8 +468,7 @@ def _dig_holes(directory: str) -> None:
     for entry in walk_beneath(directory):
         if entry.status.st_size < _HOLE_BYTES:
             continue
-        fd = os.open(entry.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=entry.parent_fd)
-        try:
+        with open_fd(entry.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=entry.parent_fd) as fd:
             path, status = f"/proc/self/fd/{fd}", os.fstat(fd)
             if stat.S_ISREG(status.st_mode):
                 xattrs = read_xattrs(path, follow_symlinks=True)
@@ -476,8 +476,6 @@ def _dig_holes(directory: str) -> None:
                 subprocess.run(command, pass_fds=(fd,), capture_output=True)
                 # This counts as a write, which clears capabilities and sets the modification time.
                 apply_attributes(path, status, xattrs)
-        finally:
-            os.close(fd)
 
 
 def _path_of(entry: Entry) -> str:

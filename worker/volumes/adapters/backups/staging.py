@@ -29,7 +29,7 @@ from pathlib import Path
 
 from skep.errors import Rejected
 from skep.runtime.beneath import open_beneath, walk_beneath
-from skep.runtime.diskwork import sync_directory
+from skep.runtime.diskwork import open_fd, sync_directory
 from skep.worker.storage.adapters.directories import (
     MODE,
     RESTORE_WORKSPACE,
@@ -515,10 +515,7 @@ def sync_tree(directory: str) -> None:
 
 def sync_filesystem(directory: str) -> None:
     """Write all modified data of the file system that contains `directory` to disk."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as fd:
         if _libc.syncfs(fd) != 0:
             number = ctypes.get_errno()
             raise OSError(number, f"syncfs: {os.strerror(number)}")
-    finally:
-        os.close(fd)
