@@ -65,7 +65,7 @@ from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import EnableStorageRequest, GetStorageRequest, StorageView
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, LocalPath, SecretSpec
+from skep.domain.spec.storage import SHARED, ConfigSpec, FileReference, SecretSpec
 from skep.errors import CallError, Code, relabel_field
 
 # The magic numbers of gzip, Zstandard, xz and bzip2.
@@ -660,7 +660,7 @@ async def request_plan(caller: Caller, request: PlanStackRequest) -> PlanStackRe
         ClientError: The error with which a deploy would fail. `others` has all further errors.
     """
     spec = request.deploy.spec
-    paths = tuple(map(_without_bundles, spec.local_paths))
+    paths = tuple(local.without_bundles() for local in spec.local_paths)
     deploy = replace(request.deploy, spec=replace(spec, local_paths=paths))
     request = replace(request, deploy=deploy, all_errors=True)
     return check_plan(await caller.call("PlanStack", request, PlanStackResponse))
@@ -717,7 +717,7 @@ async def upload_content(caller: Caller, request: PlanStackRequest) -> StackSpec
         if outcome is not None and outcome.needs_tracked_upload and tracked is not None:
             parts = await _upload(caller, spec.name, local.path, tracked.bundle)
             local = replace(local, tracked=replace(tracked, parts=parts))
-        paths.append(_without_bundles(local))
+        paths.append(local.without_bundles())
     return replace(spec, local_paths=tuple(paths))
 
 
@@ -727,11 +727,6 @@ async def _upload(caller: Caller, stack: str, path: str, bundle: bytes) -> tuple
         part = SecretSpec(name=part_name(stack, path, number), data=data)
         names.append((await Secrets(caller).create(part, stack=stack, versioned=True)).name)
     return tuple(names)
-
-
-def _without_bundles(local: LocalPath) -> LocalPath:
-    tracked = None if local.tracked is None else replace(local.tracked, bundle=b"")
-    return replace(local, bundle=b"", tracked=tracked)
 
 
 @dataclass

@@ -22,6 +22,7 @@ from skep.domain.spec.probes import HTTP, TCP
 from skep.domain.spec.service import Balance, Fencing, NetworkUse, Port, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
 from skep.explain.mounts import describe_mount
+from skep.explain.text import join_names
 
 _TESTS = tuple(f"task.run.{name}.test" for name in ("health", "ready", "leader", "safe_to_stop"))
 # Maximum number of field names in a summary, so that it fits in a table row.
@@ -70,8 +71,7 @@ def changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
 def summary(field_changes: Sequence[Change]) -> str:
     """Return the distinct top-level names of the changed fields, separated by commas."""
     names = list(dict.fromkeys(_top_level_name(change.field) for change in field_changes))
-    more = f" and {len(names) - SUMMARY_LIMIT} more" if len(names) > SUMMARY_LIMIT else ""
-    return ", ".join(names[:SUMMARY_LIMIT]) + more
+    return join_names(names, SUMMARY_LIMIT)
 
 
 def _top_level_name(field: str) -> str:

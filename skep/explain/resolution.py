@@ -16,7 +16,7 @@ from skep.domain.messages.endpoints import LEADER_PREFIX, Diagnosis, NameResolut
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import NetworkUse, ServiceSpec
-from skep.explain.text import pluralize
+from skep.explain.text import join_names, pluralize
 
 # Minimum similarity for a "did you mean" suggestion.
 SIMILARITY_CUTOFF = 0.7
@@ -224,9 +224,7 @@ def _unresolved_advice(inputs: ResolutionInput) -> Iterable[str]:
             f"{_unreachable_advice(inputs, service, networks, similar[0])}"
         )
         return
-    listing = ", ".join(names[:NAMES_SHOWN]) or "none"
-    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-    yield f"names on {_listed(networks)}: {listing}{more}"
+    yield f"names on {_listed(networks)}: {join_names(names, NAMES_SHOWN) or 'none'}"
 
 
 def _unreachable_advice(

@@ -97,11 +97,11 @@ def pluralize(number: int, noun: str) -> str:
     return f"{number} {noun if number == 1 else plural}"
 
 
-def join_names(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str], limit: int = NAMES_SHOWN) -> str:
     """Join names with commas, abbreviating a long list with "and N more"."""
-    if len(names) <= NAMES_SHOWN:
+    if len(names) <= limit:
         return ", ".join(names)
-    return f"{', '.join(names[:NAMES_SHOWN])} and {len(names) - NAMES_SHOWN} more"
+    return f"{', '.join(names[:limit])} and {len(names) - limit} more"
 
 
 def times(number: int) -> str:

@@ -23,6 +23,7 @@ import msgspec
 
 from skep.domain.digest import is_digest
 from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES
+from skep.runtime.chunks import coalesce_chunks
 from skep.runtime.env import Ids
 from skep.runtime.rejections import create_rejection_log
 
@@ -38,8 +39,6 @@ INDEX_TYPES = (
     "application/vnd.docker.distribution.manifest.list.v2+json",
 )
 _MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
-# Engines send a few kilobytes at a time.
-CHUNK_BYTES = 256 * 1024
 # RFC 6838. The value is validated because it is sent as a header.
 _MEDIA_TYPE = re.compile(r"[\w!#$&^.+-]{1,127}/[\w!#$&^.+-]{1,127}", re.ASCII)
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs/uploads|blobs)/(?P<rest>[^/]*)")
@@ -233,7 +232,8 @@ class RegistryEndpoint:
             self._sizes[upload] = 0
         elif upload not in self._sizes:
             raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", f"upload {upload} not found")
-        async for data in _iter_body_chunks(request):
+        # Engines send a few kilobytes at a time.
+        async for data in coalesce_chunks(request.content.iter_any()):
             await self._registry.write(name, upload, data)
             self._sizes[upload] += len(data)
         digest = parse_qs(request.query_string).get("digest", [""])[0]
@@ -287,15 +287,3 @@ async def _read_manifest_body(request: web.BaseRequest) -> bytes:
         if len(data) > DOCUMENT_LIMIT_BYTES:
             raise RegistryError(413, "MANIFEST_INVALID", "the manifest is larger than 4 MiB")
     return bytes(data)
-
-
-async def _iter_body_chunks(request: web.BaseRequest) -> AsyncIterator[bytes]:
-    """Yield a request's body, coalesced into larger chunks."""
-    data = bytearray()
-    async for chunk in request.content.iter_any():
-        data += chunk
-        if len(data) >= CHUNK_BYTES:
-            yield bytes(data)
-            data.clear()
-    if data:
-        yield bytes(data)

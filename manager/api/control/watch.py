@@ -15,6 +15,7 @@ from typing import Any
 
 from skep.api import codec
 from skep.domain.base import replace
+from skep.domain.fairness import current_account
 from skep.domain.identity import current_caller
 from skep.domain.messages.control import WatchEvent, WatchRequest
 from skep.domain.rows.nodes import Node
@@ -90,7 +91,7 @@ class Watches:
             raise Rejected("from_version: must not be negative", field="from_version")
         kinds = frozenset(KINDS[kind] for kind in request.kinds or KINDS)
         position = self._store.version if request.from_version is None else request.from_version
-        user = _limited_user()
+        user = current_account()
         rank = sum(existing.user == user for existing in self._watchers) if user else 0
         wake = asyncio.Event()
         watcher = _Watcher(kinds, request.batch_events, position, wake, user, rank)
@@ -162,13 +163,6 @@ class Watches:
             if len(self._frames) > FRAME_CACHE_SIZE:
                 del self._frames[next(iter(self._frames))]
         return frame
-
-
-def _limited_user() -> str:
-    """Return the caller's name, or "" if the caller has no quota."""
-    caller = current_caller.get()
-    is_limited = caller is not None and caller.identity.role.is_limited
-    return caller.identity.name if caller is not None and is_limited else ""
 
 
 def pause_s(late_s: float) -> float:

@@ -39,6 +39,7 @@ from skep.manager.cluster.timeseries.core.retention import (
 )
 from skep.manager.database.rpc.pauses import with_pauses
 from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.runtime.env import Env
@@ -85,7 +86,9 @@ class Queries:
         if request.scope is HistoryScope.STACKS:
             table = self._sum_by_stack(table)
         if request.scope is HistoryScope.NODES:
-            table = {find_node_name(self._store, name): columns for name, columns in table.items()}
+            table = {
+                node_name(self._store.tables, name): columns for name, columns in table.items()
+            }
         series = with_pauses(self._env, _build_series(SUBJECTS[scope], table, request.average))
         return GetHistoryResponse(
             first_at_s=query.first_at_s,
@@ -138,12 +141,6 @@ class Queries:
             old = totals.get(stack)
             totals[stack] = columns if old is None else _add_columns(old, columns)
         return totals
-
-
-def find_node_name(store: Store, node_id: str) -> str:
-    """Return a node's name, or its ID if it was removed."""
-    node = store.tables.get(Node, node_id)
-    return node_id if node is None else node.name
 
 
 def _add_columns(left: Sequence[list[float]], right: Sequence[list[float]]) -> list[list[float]]:

@@ -40,10 +40,11 @@ from skep.manager.cluster.timeseries.core.retention import (
     Table,
     TimeSeriesStorage,
 )
-from skep.manager.cluster.timeseries.queries import Queries, find_node_name
+from skep.manager.cluster.timeseries.queries import Queries
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.store import Store
+from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.services.metric_accounts import find_account
 from skep.manager.workloads.authorization.core.redaction import Redactor
@@ -229,7 +230,7 @@ class TimeSeriesService:
         return response.has_more
 
     def _on_commit(self, changes: list[Change]) -> None:
-        name_node = partial(find_node_name, self._store)
+        name_node = partial(node_name, self._store.tables)
         for change in changes:
             mark = annotation_for(change.old, change.row, self._now_s(), name_node)
             if mark is None:

@@ -63,15 +63,16 @@ def list_final_specs(view: View, stack: Stack | None) -> dict[str, ServiceSpec]:
         if row.stack_id == stack.id
         if not (row.is_removing or row.name in pruned or row.id in stack.leaving)
         if row.handover is None or not row.handover.is_pruned or not _is_updating(stack)
-    } | _list_waiting(stack)
+    } | list_waiting(stack)
 
 
 def _is_updating(stack: Stack) -> bool:
     return stack.update is not None and stack.update.state.is_active
 
 
-def _list_waiting(stack: Stack) -> dict[str, ServiceSpec]:
-    if stack.update is None or not _is_updating(stack):
+def list_waiting(stack: Stack | None) -> dict[str, ServiceSpec]:
+    """Return the specs that a stack's active update has yet to apply, by service name."""
+    if stack is None or stack.update is None or not _is_updating(stack):
         return {}
     changes = stack.update.services
     names = {change.name for change in changes if change.is_waiting and not change.is_restarted}

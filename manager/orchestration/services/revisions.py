@@ -174,16 +174,16 @@ def spec_of(view: View, service_id: str, task_revision: int) -> ServiceSpec | No
     return _with_stop_policy_of(row.spec, service.spec)
 
 
-def stack_name(view: View, service: Service | None) -> str:
-    """Return the name of a service's stack, or "" if it has none.
+def stack_name(view: View, row: Service | Network | None) -> str:
+    """Return the name of the stack of a service or network, or "" if it has none.
 
     This includes stacks that exist only as labels set by Docker clients.
     """
-    if service is None:
+    if row is None:
         return ""
-    if service.stack_id is None:
-        return labeled_stack(service.spec.labels)
-    stack = view.get(Stack, service.stack_id)
+    if row.stack_id is None:
+        return labeled_stack(row.spec.labels)
+    stack = view.get(Stack, row.stack_id)
     return "" if stack is None else stack.name
 
 

@@ -21,6 +21,7 @@ from skep.domain.options.service import SERVICE
 from skep.domain.options.values import BadValue
 from skep.domain.secret_variables import format_reference
 from skep.domain.spec.service import ExposedPort, Port, ServiceSpec
+from skep.explain.text import join_names
 
 # Maximum number of existing items to list in a "not found" warning.
 NAMED_LIMIT = 10
@@ -157,9 +158,7 @@ class Change(NamedTuple):
         """Return a warning for each removal of a nonexistent item."""
         option, items = self.option, value_at(spec, self.option.field)
         existing = [_text(option, item) for item in items]
-        summary = ", ".join(existing[:NAMED_LIMIT]) or "none"
-        if len(existing) > NAMED_LIMIT:
-            summary += f" and {len(existing) - NAMED_LIMIT} more"
+        summary = join_names(existing, NAMED_LIMIT) or "none"
         assert option.flag is not None
         return [
             f"--{option.flag.name}-rm: "

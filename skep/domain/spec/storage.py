@@ -193,6 +193,11 @@ class LocalPath(Struct, frozen=True, kw_only=True):
     is_wal_database: bool = False
     """Whether the path is a SQLite database in WAL mode."""
 
+    def without_bundles(self) -> LocalPath:
+        """Return the path without its bundles, which can be large, and have digests already."""
+        tracked = None if self.tracked is None else replace(self.tracked, bundle=b"")
+        return replace(self, bundle=b"", tracked=tracked)
+
     def __repr__(self) -> str:
         """Return the representation with the content redacted, so that it is safe to log."""
         return redacted_repr(

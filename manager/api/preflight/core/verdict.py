@@ -20,6 +20,7 @@ from skep.domain.messages.preflight import (
     ProbeArrival,
 )
 from skep.errors import ErrorKind, OperationError
+from skep.explain.text import join_names
 
 SHOWN_LIMIT = 5
 
@@ -69,9 +70,7 @@ class Subject:
 
 def format_names(names: Iterable[str]) -> str:
     """Return a short list of distinct names."""
-    distinct = list(dict.fromkeys(names))
-    more = f" and {len(distinct) - SHOWN_LIMIT} more" if len(distinct) > SHOWN_LIMIT else ""
-    return ", ".join(distinct[:SHOWN_LIMIT]) + more
+    return join_names(list(dict.fromkeys(names)), SHOWN_LIMIT)
 
 
 def evaluate(

@@ -8,6 +8,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.checks.autoscale import cpu_target
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState
+from skep.explain.text import join_names
 from skep.manager.cluster.livemetrics.core.readings import Reading
 from skep.manager.controllers.autoscaler.core.recommender import PERIOD_S, Metric, Sample
 from skep.manager.database.store.core.tables import View
@@ -83,5 +84,4 @@ def _find_router_problem(view: View, reading: Reading) -> str:
 
 
 def _join(names: set[str]) -> str:
-    more = len(names) - _NAMES_LIMIT
-    return ", ".join(sorted(names)[:_NAMES_LIMIT]) + (f" and {more} more" if more > 0 else "")
+    return join_names(sorted(names), _NAMES_LIMIT)

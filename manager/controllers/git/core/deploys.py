@@ -12,7 +12,7 @@ from skep.domain.base import encode, replace
 from skep.domain.messages.control import ResolveImage
 from skep.domain.rows.git import GitSpec
 from skep.domain.spec.service import StackSpec
-from skep.domain.spec.storage import ConfigSpec, LocalPath, SecretSpec
+from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import Rejected
 from skep.manager.controllers.git.core.repositories import CommitStack
 
@@ -56,14 +56,8 @@ def deploy_options(name: str, source: GitSpec, stack: CommitStack) -> DeployOpti
 def compute_digest(options: DeployOptions) -> bytes:
     """Return a digest that is equal for commits that define the same stack."""
     spec = options["spec"]
-    paths = tuple(map(_without_content, spec.local_paths))
+    paths = tuple(local.without_bundles() for local in spec.local_paths)
     digest = hashlib.sha256(encode(replace(spec, services=(), local_paths=paths)))
     for group in (spec.services, options["configs"], options["secrets"]):
         digest.update(b"".join(sorted(map(encode, group))) + b"\0")
     return digest.digest()
-
-
-def _without_content(path: LocalPath) -> LocalPath:
-    """Return a path without its bundles, which can be large, and have digests already."""
-    tracked = None if path.tracked is None else replace(path.tracked, bundle=b"")
-    return replace(path, bundle=b"", tracked=tracked)

@@ -30,6 +30,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core import dumps
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
+from skep.manager.workloads.authorization.core.ownership import as_mount
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 
 Slot = tuple[str, int]
@@ -311,11 +312,4 @@ def _select_spec(service: ServiceSpec, mounts: Sequence[Mount]) -> BackupSpec | 
 
 
 def _is_shared(volume: Volume) -> bool:
-    mount = Mount(
-        kind=MountKind.VOLUME,
-        source=volume.name,
-        target="/",
-        driver=volume.driver,
-        driver_options=volume.driver_options,
-    )
-    return not is_node_local(mount)
+    return not is_node_local(as_mount(volume))

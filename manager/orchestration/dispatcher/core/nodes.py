@@ -271,7 +271,7 @@ def changes_members(changes: Sequence[Change]) -> bool:
     )
 
 
-def node_name(view: View, node_id: NodeId | None) -> str:
+def node_name(view: View, node_id: str | None) -> str:
     """Return a node's name, or its ID if the node was removed."""
     node = None if node_id is None else view.get(Node, node_id)
     return node.name if node is not None else node_id or ""

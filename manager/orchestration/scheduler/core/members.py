@@ -16,6 +16,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.group_rules import list_waiting
 from skep.manager.orchestration.services.groups import group_of
 
 PLANNED_REVISION = -1
@@ -120,14 +121,6 @@ def plan_service(stack: Stack, spec: ServiceSpec, row: Service | None) -> Servic
     """Return a service as it will be with a spec. `row` is the service, if it exists."""
     row = row or Service(id=ServiceId(spec.name), name=spec.name, spec=spec, stack_id=stack.id)
     return replace(row, spec=spec, task_revision=PLANNED_REVISION, update=None, is_stopped=False)
-
-
-def list_waiting(stack: Stack | None) -> dict[str, ServiceSpec]:
-    """Return the specs that a stack's active update has yet to apply, by service name."""
-    if stack is None or stack.update is None or not stack.update.state.is_active:
-        return {}
-    names = {c.name for c in stack.update.services if c.is_waiting and not c.is_restarted}
-    return {spec.name: spec for spec in stack.spec.services if spec.name in names}
 
 
 # Callers query each service of a stack in turn. Specs cache their hashes.

@@ -25,7 +25,6 @@ from skep.manager.orchestration.scheduler.core.loadindex import LoadIndex
 from skep.manager.orchestration.scheduler.core.members import (
     index_groups,
     list_related,
-    list_waiting,
 )
 from skep.manager.orchestration.scheduler.core.place import (
     count_loads,
@@ -35,6 +34,7 @@ from skep.manager.orchestration.scheduler.core.place import (
 )
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
+from skep.manager.orchestration.services.group_rules import list_waiting
 
 K = TypeVar("K")
 

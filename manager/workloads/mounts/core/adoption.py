@@ -31,10 +31,11 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
-from skep.manager.orchestration.scheduler.core.members import index_groups, list_waiting
+from skep.manager.orchestration.scheduler.core.members import index_groups
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.task_requirements import VolumeUse
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.services.group_rules import list_waiting
 from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.volumes.copies import (
     diverged_reason,

@@ -10,7 +10,7 @@ from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected
 from skep.runtime.env import Env
-from skep.worker.engine.process.adapters.execution import END_OF_INPUT, READ_BYTES
+from skep.worker.engine.process.adapters.execution import READ_BYTES
 from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.process.adapters.task import TrackedTask
 from skep.worker.engine.process.core.launch import Stdio
@@ -67,17 +67,10 @@ class ProcessAttachment:
         await self._outputs.put(None)
 
     async def send(self, data: bytes) -> None:
-        if self._streams.stdin is not None:
-            self._streams.stdin.write(data)
-            with contextlib.suppress(OSError):
-                await self._streams.stdin.drain()
+        await self._streams.send(data)
 
     async def end_input(self) -> None:
-        """Close the command's input. With a terminal, this sends Ctrl-D."""
-        if self._streams.is_terminal:
-            await self.send(END_OF_INPUT)
-        elif self._streams.stdin is not None:
-            self._streams.stdin.close()
+        await self._streams.end_input()
 
     async def resize(self, size: TerminalSize) -> None:
         self._streams.resize(size)

@@ -26,7 +26,6 @@ READ_BYTES = 32768
 # has been no output for this many consecutive polling intervals.
 PAUSE_S, PAUSES = 0.25, 2
 SIGNAL_BASE = 128
-END_OF_INPUT = b"\x04"
 
 
 async def start(
@@ -106,17 +105,10 @@ class ProcessExecution:
         self._ended.set()
 
     async def send(self, data: bytes) -> None:
-        if self._streams.stdin is not None:
-            self._streams.stdin.write(data)
-            with contextlib.suppress(OSError):  # The command has closed its input.
-                await self._streams.stdin.drain()
+        await self._streams.send(data)
 
     async def end_input(self) -> None:
-        """Close the command's input. With a terminal, this sends Ctrl-D."""
-        if self._streams.is_terminal:
-            await self.send(END_OF_INPUT)
-        elif self._streams.stdin is not None:
-            self._streams.stdin.close()
+        await self._streams.end_input()
 
     async def resize(self, size: TerminalSize) -> None:
         self._streams.resize(size)

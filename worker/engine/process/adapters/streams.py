@@ -12,6 +12,8 @@ import termios
 from skep.domain.messages.execution import ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogStream
 
+_END_OF_INPUT = b"\x04"
+
 
 class Streams:
     """The parent's ends of a command's standard streams.
@@ -46,10 +48,19 @@ class Streams:
         else:
             os.close(parent_fd)
 
-    @property
-    def is_terminal(self) -> bool:
-        """Whether the streams are connected to a terminal."""
-        return self._terminal is not None
+    async def send(self, data: bytes) -> None:
+        """Write to the command's input, if it has one."""
+        if self.stdin is not None:
+            self.stdin.write(data)
+            with contextlib.suppress(OSError):  # The command has closed its input.
+                await self.stdin.drain()
+
+    async def end_input(self) -> None:
+        """Close the command's input. With a terminal, this sends Ctrl-D."""
+        if self._terminal is not None:
+            await self.send(_END_OF_INPUT)
+        elif self.stdin is not None:
+            self.stdin.close()
 
     def close_child_fds(self) -> None:
         """Close the child's ends of the streams."""

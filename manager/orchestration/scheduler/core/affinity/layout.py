@@ -28,10 +28,10 @@ from skep.manager.database.store.core.tables import View, find_affinity_stack
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.filters import incompatibility
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot, loads_by_node
-from skep.manager.orchestration.scheduler.core.members import list_waiting
 from skep.manager.orchestration.scheduler.core.place import count_loads
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
+from skep.manager.orchestration.services.group_rules import list_waiting
 
 NO_SLOT: RunSlot = (-1, -1)
 """The slot of a task that runs on a service's behalf, such as a pre-start step or a one-off run."""

@@ -32,7 +32,6 @@ from skep.manager.workloads.authorization.core.previews.boundary import (
     PROCESSES,
     RESERVATIONS,
     Boundary,
-    find_network_stack,
 )
 from skep.manager.workloads.authorization.core.restrictions import list_restricted_volumes
 from skep.manager.workloads.images.core.copies import stack_of
@@ -123,10 +122,8 @@ def _find_preview(view: View, row: Object | None) -> Stack | None:
     match row:
         case Stack():
             name = row.name
-        case Service():
+        case Service() | Network():
             name = stack_name(view, row)
-        case Network():
-            name = find_network_stack(view, row)
         case Secret():
             name = row.stack
         case _:

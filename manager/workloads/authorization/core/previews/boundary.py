@@ -10,10 +10,8 @@ from skep.domain.claims import hosts_of, open_routes_of
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.objects import Cluster, Network, ProcessPolicy, Service, Volume
-from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import READ_ONLY, PreviewSpec, is_allowed
 from skep.domain.spec.service import PROCESS, ServiceSpec
-from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.previews import find_allowances
@@ -56,7 +54,7 @@ class Boundary:
     def owns_network(self, name: str) -> bool:
         """Return whether the network exists and belongs to the preview."""
         network = self.view.named(Network, name)
-        return network is not None and find_network_stack(self.view, network) == self.name
+        return network is not None and stack_name(self.view, network) == self.name
 
     def owns_hostname(self, hostname: str) -> bool:
         """Return whether this container hostname is expected to be unique to the preview."""
@@ -164,14 +162,6 @@ def can_write(mount: Mount) -> bool:
     """
     is_filled = not mount.is_no_copy or mount.project is not None
     return not mount.is_read_only or (mount.kind is MountKind.VOLUME and is_filled)
-
-
-def find_network_stack(view: View, network: Network) -> str:
-    """Return the name of the stack that a network belongs to, or ""."""
-    if network.stack_id is None:
-        return labeled_stack(network.spec.labels)
-    stack = view.get(Stack, network.stack_id)
-    return "" if stack is None else stack.name
 
 
 def _is_time_zone_file(source: str) -> bool:

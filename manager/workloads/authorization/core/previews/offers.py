@@ -14,10 +14,10 @@ from skep.domain.spec.preview import READ_ONLY, SCHEDULES, is_allowed
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.previews import find_offers
+from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core.previews.boundary import (
     RESERVATIONS,
     Boundary,
-    find_network_stack,
 )
 from skep.manager.workloads.images.core.copies import stack_of
 
@@ -42,7 +42,7 @@ def _find_owners(view: View, needed: str) -> set[str]:
         return {stack_of(name)}
     if kind == "network":
         network = view.named(Network, name)
-        return set() if network is None else {find_network_stack(view, network)}
+        return set() if network is None else {stack_name(view, network)}
     if kind in ("config", "secret"):
         file = view.named(Config, name) if kind == "config" else view.named(Secret, name)
         return set() if file is None else {file.stack}
