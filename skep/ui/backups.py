@@ -14,10 +14,10 @@ from skep.domain.rows.operations import Operation, OperationKind, OperationPhase
 from skep.domain.rows.restores import RestoreTarget
 from skep.domain.rows.users import UserRole
 from skep.explain.backup_status import describe_backup, describe_series, list_warnings
+from skep.explain.copies import list_retained
 from skep.explain.operations import describe_status, display_id
 from skep.explain.releases import format_author
 from skep.explain.restores import describe_source, describe_verified
-from skep.explain.retained import list_retained
 from skep.explain.text import data_size, join_names, printable, short_id, to_seconds
 from skep.ui.backup_setup import describe_setup
 from skep.ui.calls import Params, Read

@@ -26,6 +26,7 @@ from skep.domain.rows.restores import RestoreTarget
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.storage import SHARED
 from skep.explain import copies, volume_recovery
+from skep.explain.copies import describe_copy, list_retained, name_copy
 from skep.explain.restores import (
     ask_to_replace,
     describe_choice,
@@ -34,7 +35,6 @@ from skep.explain.restores import (
     list_doubts,
     list_recent,
 )
-from skep.explain.retained import describe_copy, list_retained, name_copy
 from skep.explain.text import join_names, short_id, to_seconds
 from skep.ui import backups
 from skep.ui.backups import get_volume_path

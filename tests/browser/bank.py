@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from skep.client import FailedPrecondition
-from skep.explain.retained import list_retained
+from skep.explain.copies import list_retained
 from skep.explain.text import short_id
 from tests.browser.steps import find_volume
 from tests.support.git_server import git_server

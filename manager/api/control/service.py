@@ -45,8 +45,7 @@ from skep.manager.api.control.core.refresh import refresh
 from skep.manager.api.control.core.stored import adds_no_spec
 from skep.manager.api.control.features import CALL_DEADLINE_S, FEATURES, MethodType, get_method_name
 from skep.manager.api.control.images import ImageResolver
-from skep.manager.api.control.lost_files import probe_lost_files
-from skep.manager.api.control.paths import PathProber
+from skep.manager.api.control.paths import PathProber, probe_lost_files
 from skep.manager.api.control.reads import Read, Reads
 from skep.manager.api.responses import Responses
 from skep.manager.cluster.context import ApiContext

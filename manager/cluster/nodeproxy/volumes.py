@@ -34,7 +34,7 @@ from skep.manager.workloads.authorization.core.permissions import (
     limited_user,
 )
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.volume_access import (
+from skep.manager.workloads.resources.core.volumes import (
     build_job,
     choose_node,
     rejection_reason,

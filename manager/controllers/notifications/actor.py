@@ -16,9 +16,8 @@ from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Retryable
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.controllers.notifications.core import images, infrastructure, outbox
-from skep.manager.controllers.notifications.core.backups import observe_backups
 from skep.manager.controllers.notifications.core.conditions import Condition, Debouncer, State
-from skep.manager.controllers.notifications.core.copies import observe_copies
+from skep.manager.controllers.notifications.core.copies import observe_backups, observe_copies
 from skep.manager.controllers.notifications.core.workloads import Workloads
 from skep.manager.database.reconciler.loop import MAX_BUSY_S, Reconciler
 from skep.manager.database.rpc.pauses import with_pauses

@@ -47,7 +47,7 @@ from skep.manager.operations.driver import CLIENT_LOST, Driver, Job
 from skep.manager.operations.restores.core.requests import start_import
 from skep.manager.operations.restores.driver import RESTORE, run_restore_job
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
-from skep.manager.workloads.resources.core.volume_access import build_job
+from skep.manager.workloads.resources.core.volumes import build_job
 from skep.runtime.env import Stream
 
 POLL_S = 0.1

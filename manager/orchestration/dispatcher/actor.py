@@ -48,7 +48,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.admission import Admission
 from skep.manager.orchestration.dispatcher.census import Census
-from skep.manager.orchestration.dispatcher.copies import CopyTracker
+from skep.manager.orchestration.dispatcher.copies import CopyTracker, VolumeDeletions
 from skep.manager.orchestration.dispatcher.core.ahead import record_position
 from skep.manager.orchestration.dispatcher.core.assignments import affects_worker
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
@@ -71,7 +71,6 @@ from skep.manager.orchestration.dispatcher.core.nodes import (
 from skep.manager.orchestration.dispatcher.core.outages import record_outages
 from skep.manager.orchestration.dispatcher.datagrams import HeartbeatServer
 from skep.manager.orchestration.dispatcher.datapaths import PathHealth
-from skep.manager.orchestration.dispatcher.deletions import VolumeDeletions
 from skep.manager.orchestration.dispatcher.draining import DrainCoordinator
 from skep.manager.orchestration.dispatcher.nodestates import NodeStates, try_write
 from skep.manager.orchestration.dispatcher.reports import Reports

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from skep.cli.terminal import output
 from skep.client import Cluster, NotFound, PermissionDenied
 from skep.domain.rows.operations import Operation
+from skep.explain.copies import describe_commands, describe_copy
 from skep.explain.operations import describe_progress, display_id
-from skep.explain.retained import describe_commands, describe_copy
 from skep.explain.text import printable
 
 UNREACHABLE = "no manager responds; still waiting"

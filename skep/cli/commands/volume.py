@@ -32,9 +32,8 @@ from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.spec.storage import LOCAL, SHARED
 from skep.explain import volume_recovery
-from skep.explain.copies import describe_state
+from skep.explain.copies import describe_copy, describe_state, list_retained, name_copy
 from skep.explain.operations import describe_progress, display_id
-from skep.explain.retained import describe_copy, list_retained, name_copy
 from skep.explain.text import megabytes, printable, to_seconds
 from skep.listing import filters
 from skep.listing.fields import Field, Fields

@@ -20,6 +20,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.releases import with_preserved_fields
 from skep.domain.revisions import is_same_release
+from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
@@ -31,7 +32,6 @@ from skep.explain.mounts import mount_notes
 from skep.explain.port_override import can_override, is_http
 from skep.explain.text import join_names
 from skep.manager.api.control.core import auto_updates, autoscale
-from skep.manager.api.control.core.backups import check_backups
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
@@ -476,3 +476,15 @@ def check_published(
 
 def _has_router(tx: Transaction) -> bool:
     return any(is_router(service.spec) for service in tx.all(Service))
+
+
+def check_backups(
+    tx: Transaction, stack: str, specs: Mapping[str, ServiceSpec], *, is_preview: bool = False
+) -> tuple[str, ...]:
+    """Return warnings about the backups of these specs. Raise CallError if they cannot work."""
+    if not tx.count(BackupSettings) and all(spec.backup is None for spec in specs.values()):
+        return ()
+    # A cluster without backups never loads their code.
+    from skep.manager.operations.backups.core.admission import check_services
+
+    return check_services(tx, stack, specs, is_preview=is_preview)

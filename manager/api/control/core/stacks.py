@@ -31,11 +31,11 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain.stacks import describe_kept
 from skep.manager.api.control.core import auto_updates
-from skep.manager.api.control.core.backups import check_backups
 from skep.manager.api.control.core.services import (
     NewId,
     add_service,
     change_service,
+    check_backups,
     check_published,
 )
 from skep.manager.database.store.core import rejections

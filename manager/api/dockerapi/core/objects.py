@@ -12,17 +12,24 @@ from typing import Any, NamedTuple
 
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
+from skep.listing.docker import file_object
 from skep.manager.api.dockerapi.core.facts import Facts
-from skep.manager.api.dockerapi.core.files import config_or_secret_object
 from skep.manager.api.dockerapi.core.networks import network_key, network_object
 from skep.manager.api.dockerapi.core.nodes import node_key, node_object
 from skep.manager.api.dockerapi.core.services import (
     service_key,
     service_object,
 )
+from skep.manager.api.dockerapi.core.specs import with_stack_label
 from skep.manager.api.dockerapi.core.tasks import task_key, task_object
 from skep.manager.api.dockerapi.core.volumes import volume_object
 from skep.manager.database.store.core.tables import View
+
+
+def config_or_secret_object(row: Config | Secret) -> dict[str, Any]:
+    """Return a config with its data, or a secret without it. The result depends only on the row."""
+    labels = with_stack_label(row.spec.labels, row.stack)
+    return file_object(row, labels, is_template=row.spec.is_template)
 
 
 class Converter(NamedTuple):

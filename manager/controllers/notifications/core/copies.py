@@ -1,24 +1,30 @@
-"""The conditions of copies of volumes that are missing, replaced, diverged or unknown."""
+"""The conditions of copies of volumes, and of their scheduled backups."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.ledger import CopyRole
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.explain import copies, volume_recovery
-from skep.explain.text import join_names
+from skep.explain.text import format_utc, join_names
 from skep.manager.controllers.notifications.core.conditions import (
     RECOVERY_DELAY_S,
     Condition,
     State,
 )
+from skep.manager.controllers.notifications.core.workloads import is_node_down
 from skep.manager.database.store.core.tables import View
+from skep.manager.operations.backups.core.catalog import list_health
 from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 
 # After a reboot, a disk may be mounted a few seconds after the agent has started.
 LOSS_DELAY_S = 15.0
+
+# If a backup failed because its node was lost, the node is marked as down within this time.
+FAILURE_DELAY_S = 15.0
 
 
 def observe_copies(view: View) -> Iterator[Condition]:
@@ -59,3 +65,34 @@ def _observe(view: View, case: volume_recovery.Case) -> Iterator[Condition]:
 
 def _as_sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."
+
+
+def observe_backups(view: View, now_ns: int) -> Iterator[Condition]:
+    """Yield the condition of each series that is still being backed up."""
+    for health in list_health(view, now_ns):
+        key, series = f"backup/{health.series_id}", view.get(BackupSeries, health.series_id)
+        if series is None or series.policy is None:
+            continue
+        subject = f"Backup of {series.title}"
+        if health.anomaly:
+            # A separate incident, so that it does not hide a failure during the following weeks.
+            lines = [health.anomaly, "Details: skep backup ls"]
+            title = f"{subject} is suspect"
+            yield Condition(f"{key}/anomaly", State.FAILING, title, lines.copy, FAILURE_DELAY_S)
+        problems = (
+            ("is corrupt", health.is_corrupt),
+            ("failed", health.is_failed),
+            ("is overdue", health.is_overdue),
+        )
+        problem = next((text for text, applies in problems if applies), "")
+        good_at_ns = health.last_good_at_ns
+        details = [f"Last good backup: {format_utc(good_at_ns) if good_at_ns else 'none'}"]
+        if not problem:
+            state = State.HEALTHY if good_at_ns else State.UNKNOWN
+            yield Condition(key, state, f"{subject} has recovered", details.copy)
+        elif is_node_down(view, health.node_id) and not health.is_corrupt:
+            yield Condition(key, State.SUPPRESSED)
+        else:
+            details = [str(health.reason), *details, "Details: skep backup status"]
+            title, stage = f"{subject} {problem}", problem if health.is_corrupt else ""
+            yield Condition(key, State.FAILING, title, details.copy, FAILURE_DELAY_S, stage)

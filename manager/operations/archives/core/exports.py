@@ -42,7 +42,7 @@ from skep.manager.workloads.resources.core.retained import (
     find_unknown,
     require_holder,
 )
-from skep.manager.workloads.resources.core.volume_access import choose_node
+from skep.manager.workloads.resources.core.volumes import choose_node
 
 PHASES = tuple(phase for phase in steps.PHASES if phase is not OperationPhase.CHECKING)
 USE_FILES = "to export the files instead of a dump, use --raw"

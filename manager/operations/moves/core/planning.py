@@ -14,9 +14,8 @@ from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.storage import StorageKind, is_named_after_node, storage_of
-from skep.explain.copies import describe_lost
+from skep.explain.copies import advise_deletion, describe_lost
 from skep.explain.outages import describe_outage
-from skep.explain.retained import advise_deletion
 from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction

@@ -30,8 +30,7 @@ from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code, invalid_field
 from skep.explain import volume_recovery
-from skep.explain.copies import name_storage
-from skep.explain.retained import advise_use
+from skep.explain.copies import advise_use, name_storage
 from skep.explain.text import format_time
 from skep.explain.volume_recovery import Case, list_cases, list_choices, list_steps, name_command
 from skep.manager.database.rpc.errors import failed_precondition

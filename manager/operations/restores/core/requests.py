@@ -25,7 +25,7 @@ from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import volume_name_problem
 from skep.errors import CallError, Code, invalid_field
-from skep.explain.retained import advise_use
+from skep.explain.copies import advise_use
 from skep.explain.volume_recovery import explain
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -53,7 +53,7 @@ from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.naming import check_name
 from skep.manager.workloads.authorization.core.ownership import Owners, denied
-from skep.manager.workloads.resources.core import holds, volume_access
+from skep.manager.workloads.resources.core import holds, volumes
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.retained import (
     check_retained_quota,
@@ -421,7 +421,7 @@ def _plan_import(view: View, volume: Volume, request: VolumeRequest) -> Restore:
         restore = _plan_loss(volume, files, name)
         engine = files.engine or choose_engine(view, volume, restore.parts[0].service)
         return replace(restore, parts=(replace(restore.parts[0], engine=engine),))
-    node = volume_access.choose_node(view, volume, request, lambda node_id: True)
+    node = volumes.choose_node(view, volume, request, lambda node_id: True)
     copy = Coverage(view).find_copy(volume, node.id)
     if request.is_dump:
         return _plan_dump(part, copy)

@@ -25,8 +25,8 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.tasktext import Text
+from skep.explain.copies import advise_use
 from skep.explain.operations import describe_wait
-from skep.explain.retained import advise_use
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for, principal_of
 from skep.manager.database.store.core.tables import View

@@ -38,7 +38,7 @@ import dataclasses
 import itertools
 from collections.abc import Collection, Iterable, Mapping
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
@@ -58,7 +58,6 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
     revision_for_new_slots,
 )
 from skep.manager.orchestration.orchestrator.core.disruptions import enforce_budget
-from skep.manager.orchestration.orchestrator.core.divergence import keep_diverged_tasks
 from skep.manager.orchestration.orchestrator.core.eviction import (
     awaits_listener,
     build_successor,
@@ -70,7 +69,7 @@ from skep.manager.orchestration.orchestrator.core.eviction import (
 )
 from skep.manager.orchestration.orchestrator.core.holds import stop_held_slots
 from skep.manager.orchestration.orchestrator.core.membership import Membership
-from skep.manager.orchestration.orchestrator.core.plan import Plan
+from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
 from skep.manager.orchestration.orchestrator.core.progress import (
     effective_order,
     is_held_back,
@@ -105,6 +104,9 @@ from skep.manager.orchestration.services.demand import awaits_wake
 # At most this many fit into one transaction. The next pass creates the rest.
 CREATED_LIMIT = COMMAND_CHANGES_LIMIT
 _COMPLETED = (UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED)
+
+# A change to a volume does not trigger a pass.
+RECHECK_NS = SECOND_NS
 
 
 def reconcile(snapshot: Snapshot) -> Plan:
@@ -477,3 +479,28 @@ def _replacement(snapshot: Snapshot, slot: Slot) -> Task | None:
         return None
     at_ns = next_start_at_ns(policy, slot.chain, snapshot.now_ns)
     return build_successor(snapshot, slot, attempt=old.attempt + 1, start_at_ns=at_ns)
+
+
+def keep_diverged_tasks(snapshot: Snapshot, plan: Plan) -> Plan:
+    """Drop the decisions that would stop a task that must keep running, and return the plan.
+
+    Every plan passes through `keep_diverged_tasks`, so it does not matter why a task would be
+    stopped. A dropped decision is made again in a later pass, once an administrator has decided.
+    """
+    if not any(decision.updated for decision in plan.decisions):
+        return plan
+    tasks = {task.id: task for task in snapshot.tasks}
+
+    def must_keep(task: Task) -> bool:
+        dependents = () if task.is_terminal else snapshot.list_dependents(task)
+        return snapshot.must_keep(task) or any(member.must_keep(t) for member, t in dependents)
+
+    def is_allowed(decision: Decision) -> bool:
+        stopped = (new for new in decision.updated.values() if not new.is_wanted)
+        return not any(new.id in tasks and must_keep(tasks[new.id]) for new in stopped)
+
+    allowed = list(filter(is_allowed, plan.decisions))
+    if len(allowed) < len(plan.decisions):
+        plan.decisions, plan.is_settled = allowed, False
+        plan.recheck(snapshot.now_ns + RECHECK_NS)
+    return plan

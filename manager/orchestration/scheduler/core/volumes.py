@@ -27,7 +27,7 @@ from skep.domain.rows.objects import Task, TaskRole, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
-from skep.explain.retained import advise_deletion
+from skep.explain.copies import advise_deletion
 from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.conversions import BINDING_GROWTH_BYTES
 from skep.manager.orchestration import ledger

@@ -1,4 +1,4 @@
-"""Creates and removes named volumes, and fills in their drivers in service specs.
+"""Creates and removes named volumes, fills in their drivers, and locates their files for jobs.
 
 The data lives on nodes. When a volume's row is removed, each node gets an entry in
 `Node.removed_volumes` and deletes the data as soon as it can. The data of shared volumes is deleted
@@ -12,6 +12,11 @@ from collections.abc import Callable, Iterable, Iterator
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.checks.service import check_labels
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.messages.execution import (
+    VolumeAction,
+    VolumeJob,
+    VolumeRequest,
+)
 from skep.domain.messages.files import CreateVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.copies import RetainedCopy
@@ -22,7 +27,7 @@ from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.domain.storage import may_be_named, retained_targets
-from skep.domain.volumes import is_node_local, volume_name_problem
+from skep.domain.volumes import can_use, is_node_local, volume_name_problem
 from skep.errors import invalid_field
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core import rejections
@@ -32,6 +37,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.orchestration.volumes import copies
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 from skep.manager.orchestration.volumes.copies import (
     locked_reason,
@@ -334,3 +340,82 @@ def _describe_users(volume: Volume, tasks: Iterable[Task]) -> str:
         return ""
     shown = ", ".join(names[:NAMES_LIMIT]) + (", ..." if len(names) > NAMES_LIMIT else "")
     return f"volume {volume.name!r} is in use by {shown}; scale their services to 0 first"
+
+
+def rejection_reason(view: View, volume: Volume, action: VolumeAction) -> str:
+    """Return why an action on a volume is not allowed now, or "" if it is."""
+    if reason := volume_name_problem(volume.name):
+        return f"{reason}, so it has no files; remove it: skep volume rm {volume.id}"
+    if action is not VolumeAction.DELETE:
+        return ""
+    if volume.driver != SHARED:
+        return f"volume {volume.display_name!r} is not shared; its files remain on its nodes"
+    locked = copies.locked_reason(volume)
+    return locked or find_volume_user(view, volume) or describe_usage(view, volume)
+
+
+def choose_node(
+    view: View, volume: Volume, request: VolumeRequest, is_connected: Callable[[NodeId], bool]
+) -> Node:
+    """Return the best node that can operate on a volume's files.
+
+    Raises:
+        CallError: No node qualifies, or several have separate data and none was specified.
+    """
+    node_ids = {location.node_id for location in volume.ledger.usable}
+    target_id: NodeId | None = find(view, Node, request.node).id if request.node else None
+    if node_ids and target_id is not None and target_id in volume.ledger.partial_nodes:
+        node_ids.add(target_id)
+    may_have_files = volume.ledger.losses or (target_id and volume.ledger.old_copy_on(target_id))
+    if may_have_files and target_id is not None and request.action is not VolumeAction.IMPORT:
+        # A machine that has rejoined may still have the files.
+        node_ids.add(target_id)
+    if target_id and request.action is VolumeAction.EXPORT and volume.ledger.unknown_on(target_id):
+        node_ids.add(target_id)
+    candidates = sorted(
+        (
+            node
+            for node in view.all(Node)
+            if node.runs_tasks
+            and node.is_responsive
+            and (target_id is None or node.id == target_id)
+            and (node.id in node_ids or (not node_ids and (volume.driver or volume.driver_options)))
+            and can_use(node.description.attributes, volume.driver)
+        ),
+        key=lambda node: node.name,
+    )
+    if not candidates:
+        name = find(view, Node, target_id).name if target_id else ""
+        if (
+            target_id
+            and volume.ledger.old_copy_on(target_id)
+            and request.action is VolumeAction.IMPORT
+        ):
+            raise failed_precondition(
+                f"node {name} has only an old copy of volume {volume.display_name!r}, which no "
+                "service uses; import without --node to replace the current data"
+            )
+        subject = f"node {name} is not ready or does not have" if name else "no ready node has"
+        raise failed_precondition(f"{subject} the files of volume {volume.display_name!r}")
+    if len(candidates) > 1 and node_ids:
+        names = ", ".join(node.name for node in candidates)
+        raise failed_precondition(
+            f"nodes {names} each have separate data in volume {volume.display_name!r}; select one "
+            "with --node",
+            "node",
+        )
+    users = VolumeUsers(view)
+    return min(
+        candidates, key=lambda n: (not is_connected(n.id), not users.may_run_on(volume.name, n))
+    )
+
+
+def build_job(volume: Volume, action: VolumeAction, node_id: NodeId) -> VolumeJob:
+    """Return the job with which a node performs an action on a volume."""
+    return VolumeJob(
+        action=action,
+        name=volume.name,
+        driver=volume.driver,
+        driver_options=volume.driver_options,
+        copy=volume.expect_copy(node_id),
+    )

@@ -12,7 +12,7 @@ from skep.manager.operations.backups.core import sources
 from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.losses import lose_volumes
-from skep.manager.workloads.resources.core.volume_access import choose_node
+from skep.manager.workloads.resources.core.volumes import choose_node
 from tests.support.ledger import build_ledger, copy_on
 from tests.support.restores import NODE_ATTRIBUTES
 from tests.unit.manager.build import node

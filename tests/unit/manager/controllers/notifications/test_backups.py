@@ -10,8 +10,8 @@ from skep.domain.base import NodeId, replace
 from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
 from skep.domain.spec.backups import BackupPolicy
-from skep.manager.controllers.notifications.core.backups import observe_backups
 from skep.manager.controllers.notifications.core.conditions import State
+from skep.manager.controllers.notifications.core.copies import observe_backups
 from skep.manager.database.store.core.tables import Tables
 
 NODE = Node(

@@ -17,7 +17,7 @@ from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.api.control.core.backups import check_backups
+from skep.manager.api.control.core.services import check_backups
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.admission import (
     NODES_WARNING,

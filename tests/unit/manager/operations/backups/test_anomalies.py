@@ -11,8 +11,8 @@ from skep.domain.messages.control import RemoveRequest
 from skep.domain.rows.backups import BackupKind, BackupSeries
 from skep.domain.rows.ledger import CopyCondition
 from skep.explain.backup_status import describe_backup, describe_series
-from skep.manager.controllers.notifications.core.backups import observe_backups
 from skep.manager.controllers.notifications.core.conditions import State
+from skep.manager.controllers.notifications.core.copies import observe_backups
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups import api
 from skep.manager.operations.backups.core import catalog, runs

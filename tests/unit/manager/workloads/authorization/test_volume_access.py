@@ -28,8 +28,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.authorization.core import permissions
-from skep.manager.workloads.resources.core.volume_access import rejection_reason
-from skep.manager.workloads.resources.core.volumes import remove_volume
+from skep.manager.workloads.resources.core.volumes import rejection_reason, remove_volume
 from skep.worker.engine.docker.core.mounts import (
     as_mount,
     changes_access,

@@ -22,9 +22,9 @@ from skep.identity.certificates import new_root
 from skep.manager.api.dockerapi.core import objects
 from skep.manager.api.dockerapi.core.cluster import info_object, swarm_object, version_object
 from skep.manager.api.dockerapi.core.facts import Facts
-from skep.manager.api.dockerapi.core.files import config_or_secret_object
 from skep.manager.api.dockerapi.core.networks import network_object, with_prefix_length
 from skep.manager.api.dockerapi.core.nodes import node_index, node_object, removed_node_object
+from skep.manager.api.dockerapi.core.objects import config_or_secret_object
 from skep.manager.api.dockerapi.core.services import service_object, service_status, spec_index
 from skep.manager.api.dockerapi.core.tasks import task_object
 from skep.manager.database.store.core.tables import KINDS
