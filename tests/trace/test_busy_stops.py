@@ -8,7 +8,7 @@ from skep.cli.views.busy_stops import BusyStopWarnings
 from skep.domain.base import replace
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.states import TaskState
-from skep.manager.orchestration.dispatcher.core.busy_stops import CONNECTIONS_LIMIT
+from skep.manager.orchestration.dispatcher.core.statuses import CONNECTIONS_LIMIT
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.stage import Stage, spec
 

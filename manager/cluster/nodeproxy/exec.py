@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 
 from skep.api import codec
-from skep.domain.base import ClusterId, NodeId
+from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId
 from skep.domain.fairness import ConcurrencyLimiter
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
@@ -40,7 +41,6 @@ from skep.errors import (
 from skep.explain.recovery import describe_ahead
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.cluster.nodeproxy.client_link import ClientLink
-from skep.manager.cluster.nodeproxy.usage import SessionUsage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.rpc.handshake import receive_handshake
 from skep.manager.database.store.core.authors import caller_principal
@@ -71,6 +71,38 @@ READ_ONLY_ACTIONS = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
 NODE_TIMEOUT_S = 5.0
 
 OnAccepted = Callable[[], Awaitable[None]]
+
+
+class SessionUsage:
+    """The sessions in the tasks of services that can sleep. `now` returns monotonic seconds.
+
+    Nodes do not count them as inbound connections. All of them pass through the leader.
+    """
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._open: Counter[ServiceId] = Counter()
+        self._idle_at: dict[ServiceId, float] = {}
+
+    @contextlib.contextmanager
+    def track(self, service: Service | None) -> Iterator[None]:
+        """Count the block as a session, if the service can sleep."""
+        if service is None or service.spec.autoscale is None or not service.spec.can_sleep:
+            yield
+            return
+        self._open[service.id] += 1
+        try:
+            yield
+        finally:
+            now = self._now()
+            self._open -= Counter((service.id,))
+            self._idle_at = {key: at for key, at in self._idle_at.items() if at > now}
+            self._idle_at[service.id] = now + service.spec.autoscale.idle_timeout_ns / SECOND_NS
+
+    def is_in_use(self, service_id: ServiceId) -> bool:
+        """Return whether a session is open, or has ended within the service's idle timeout."""
+        now = self._now()
+        return service_id in self._open or now < self._idle_at.get(service_id, now)
 
 
 @dataclass(eq=False)

@@ -6,18 +6,22 @@ import asyncio
 import contextlib
 import logging
 import math
+import re
 from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
 
+from skep.api import codec
 from skep.domain.base import SECOND_NS, ServiceId
+from skep.domain.messages.execution import ExecOutput, ExecStreamRequest, QueueJob
 from skep.domain.rows.objects import Service
 from skep.domain.spec.autoscale import QueueSpec
-from skep.domain.tasktext import error_text
-from skep.errors import CallError, Retryable
+from skep.domain.tasktext import edit_text, error_text
+from skep.errors import CallError, Rejected, Retryable, StreamBroken
+from skep.explain.text import printable
 from skep.manager.cluster.livemetrics.core.readings import Query, Reading
 from skep.manager.cluster.livemetrics.feed import LiveFeed
-from skep.manager.cluster.nodeproxy.exec import ExecProxy
+from skep.manager.cluster.nodeproxy.exec import NODE_TIMEOUT_S, ExecProxy
 from skep.manager.controllers.autoscaler.core import queues
 from skep.manager.controllers.autoscaler.core.decisions import (
     Decider,
@@ -25,9 +29,9 @@ from skep.manager.controllers.autoscaler.core.decisions import (
     clear_status,
     write_decision,
 )
+from skep.manager.controllers.autoscaler.core.queues import QueueSource
 from skep.manager.controllers.autoscaler.core.recommender import PERIOD_S
 from skep.manager.controllers.autoscaler.core.samples import read_samples
-from skep.manager.controllers.autoscaler.queues import read_length
 from skep.manager.database.reconciler.loop import Reconciler
 from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.orchestrator.core.slots import is_running
@@ -42,6 +46,8 @@ _SAMPLE = ("sample",)
 QUEUE_WAIT_S = 1.0
 # Checking a quota or a full cluster reads many rows, so it is not repeated in every period.
 BLOCKED_RETRY_S = 12.0
+
+MESSAGE_LIMIT = 300
 
 
 @dataclass
@@ -211,3 +217,44 @@ class Autoscaler(Reconciler):
         # A service with work to do wakes regardless, so that its outage is visible.
         replicas = max(search.replicas, service.spec.replicas, 1)
         return decision._replace(replicas=replicas, limit=search.limit or decision.limit)
+
+
+async def read_length(execs: ExecProxy, source: QueueSource, queue: QueueSpec) -> int:
+    """Return the queue length. Raises Retryable on failure."""
+    task, sessions, stream = source.task, execs.leader.dispatcher, _ResultStream()
+    if sessions is None or task.node_id is None:
+        raise Retryable("this manager is not the leader")
+    request = ExecStreamRequest(
+        stream_id=execs.env.ids.new_id(),
+        principal=source.principal,
+        queue=QueueJob(task_id=task.id, spec=queue),
+    )
+    # Nodes enforce the timeout, but are not trusted to.
+    deadline_s = queue.timeout_ns / SECOND_NS + 2 * NODE_TIMEOUT_S
+    try:
+        await execs.env.clock.within(
+            deadline_s, execs.run_on_node(stream, task.node_id, request, sessions)
+        )
+    except (CallError, StreamBroken, Rejected, TimeoutError) as error:
+        reason = error_text(error)[:MESSAGE_LIMIT] or "its node is not responding"
+        raise Retryable(f"{task.name}: " + edit_text(reason, printable)) from None
+    if not re.fullmatch(rb"[0-9]{1,18}", stream.data):
+        raise Retryable(f"{task.name}: its node sent an invalid result")
+    return int(stream.data)
+
+
+class _ResultStream:
+    """Takes the place of an exec client that sends no input and retains the last output."""
+
+    peer = ""
+    certificate = b""
+    data = b""
+
+    async def send(self, frame: bytes) -> None:
+        self.data = codec.decode(ExecOutput, frame).data
+
+    async def receive(self) -> bytes | None:
+        return await asyncio.Future[bytes]()
+
+    async def close(self) -> None:
+        """Do nothing, because there is no connection."""

@@ -25,13 +25,14 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, desired_order
+from skep.domain.spec.modes import scaling_error, with_replicas_of
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import CallError, Code, Rejected, invalid_field, port_details
 from skep.explain.mounts import mount_notes
 from skep.explain.port_override import can_override, is_http
 from skep.explain.text import join_names
-from skep.manager.api.control.core import auto_updates, autoscale
+from skep.manager.api.control.core import auto_updates
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
@@ -95,7 +96,7 @@ def create_service(
         CallError: The name or a published port is already in use.
     """
     check_service(request.spec)
-    autoscale.check_count(request.spec, unchanged=1)
+    _check_count(request.spec, unchanged=1)
     check_network_refs(tx, {"spec": request.spec})
     check_published(tx, {"spec": request.spec})
     stack = request.stack or labeled_stack(request.spec.labels)
@@ -138,7 +139,7 @@ def update_service(
     spec = with_preserved_fields(request.spec, service.spec)
     if spec.task.force_update != service.spec.task.force_update:
         check_manual_run(replace(service, spec=spec))
-    spec = autoscale.with_requested_count(spec, service.spec, request.spec.replicas)
+    spec = _with_requested_count(spec, service.spec, request.spec.replicas)
     if owners_of(spec) != owners_of(service.spec):
         joining = replace(service, spec=spec)
         spec = groups.with_group_count(tx, joining, unspecified=service.spec.replicas)
@@ -488,3 +489,21 @@ def check_backups(
     from skep.manager.operations.backups.core.admission import check_services
 
     return check_services(tx, stack, specs, is_preview=is_preview)
+
+
+def _check_count(spec: ServiceSpec, *, unchanged: int) -> None:
+    """Raise Rejected if a count other than `unchanged` is outside the autoscaling range."""
+    if spec.autoscale is None or spec.replicas == unchanged:
+        return
+    if error := scaling_error(spec, spec.replicas):
+        raise invalid_field("spec.replicas", error)
+
+
+def _with_requested_count(spec: ServiceSpec, current: ServiceSpec, replicas: int) -> ServiceSpec:
+    """Return the spec of a service update, with its count. Raises Rejected as `_check_count` does.
+
+    An update that leaves the count unchanged can still move it into a new range.
+    """
+    spec = replace(spec, replicas=replicas)
+    _check_count(spec, unchanged=current.replicas)
+    return with_replicas_of(spec, current) if replicas == current.replicas else spec

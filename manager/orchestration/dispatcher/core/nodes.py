@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from skep.domain.base import NodeId, lookup, pairs, replace
+from skep.domain.devices import NVIDIA_GPU
 from skep.domain.host_networks import EGRESS_ATTRIBUTE
 from skep.domain.identity import Role
 from skep.domain.messages.session import (
@@ -26,6 +27,7 @@ from skep.domain.rows.nodes import (
     PORTS_ATTRIBUTE,
     REASON_SUFFIX,
     WIREGUARD_KEY_ATTRIBUTE,
+    Availability,
     Node,
     NodeDescription,
     NodeRole,
@@ -42,10 +44,6 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.descriptions import sanitize_description
-from skep.manager.orchestration.dispatcher.core.inventories import (
-    with_counted_gpus,
-    without_shared_devices,
-)
 from skep.manager.orchestration.identity.core.joining import (
     admit_location,
     is_revoked,
@@ -66,6 +64,11 @@ _NETPROXY_ATTRIBUTES = (
 
 # Maximum length of the error reported when a volume's files cannot be deleted.
 PROBLEM_LIMIT = 500
+
+_NO_SPECIFICATION = (
+    "the engine has no CDI specification for it; generate one or, to stop counting the node's "
+    "GPUs, drain the node and run systemctl restart skep-agent on it"
+)
 
 
 @dataclass(frozen=True)
@@ -305,7 +308,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
     node = existing or Node(
         id=request.node_id, name=name, role=request.role, description=description
     )
-    description = with_counted_gpus(node, description)
+    description = _with_counted_gpus(node, description)
     changed = replace(
         _with_state(node, NodeState.READY, False, tx.now_ns),
         name=name,
@@ -315,7 +318,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         message="",
         runs_tasks=True,
     )
-    changed = inherit_labels(tx, without_shared_devices(tx, changed))
+    changed = inherit_labels(tx, _without_shared_devices(tx, changed))
     if node.reboot is not None and node.is_rebooting:
         # The node may have missed the order, and a reboot may no longer be safe.
         changed = replace(changed, reboot=replace(node.reboot, is_suspended=True))
@@ -437,3 +440,39 @@ def _withdraw_leader_claims(tx: Transaction, node_id: NodeId) -> None:
     for task in tuple(tx.tasks_of_node(node_id)):
         if task.status.is_leader and not task.is_terminal:
             tx.update(replace(task, status=replace(task.status, is_leader=False), leader_at_ns=0))
+
+
+def _with_counted_gpus(node: Node, new: NodeDescription) -> NodeDescription:
+    """Keep a node's NVIDIA GPUs as missing, if it would otherwise fall back to NVIDIA's hook.
+
+    An agent can start before the specification is generated. The hook would then give the same
+    card to every task that reserves one.
+    """
+    inventory = new.inventory
+    is_counted = any(device.kind == NVIDIA_GPU for device in inventory.devices)
+    if is_counted or not inventory.has_gpu_hook or node.availability is Availability.DRAIN:
+        return new
+    missing = [
+        replace(device, problem=_NO_SPECIFICATION)
+        for device in node.description.inventory.devices
+        if device.kind == NVIDIA_GPU
+    ]
+    if not missing:
+        return new
+    inventory = replace(inventory, devices=(*inventory.devices, *missing))
+    return sanitize_description(replace(new, inventory=inventory))
+
+
+def _without_shared_devices(view: View, node: Node) -> Node:
+    """Leave the devices of an engine to one node, if several use it as in a local cluster."""
+    inventory = node.description.inventory
+    for other in view.all(Node) if inventory.devices else ():
+        if (
+            other.id != node.id
+            and other.description.inventory.devices
+            and share_engine(node, other)
+        ):
+            warning = f"the devices of this node's engine are assigned through node {other.name}"
+            inventory = replace(inventory, devices=(), has_gpu_hook=False, warnings=(warning,))
+            return replace(node, description=replace(node.description, inventory=inventory))
+    return node

@@ -10,19 +10,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from skep.domain.base import NodeId, Pairs, SessionId, replace
+from skep.domain.base import SECOND_NS, NodeId, Pairs, SessionId, replace
+from skep.domain.members import budget_of
 from skep.domain.messages.session import TaskReport
 from skep.domain.options.items import VOLUME_NAME
-from skep.domain.rows.objects import Task, TaskStatus
+from skep.domain.rows.busy_stops import BusyStops
+from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition, order
 from skep.domain.rows.stop_checks import StopCheckResult
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.volume_names import display_volumes
-from skep.manager.orchestration.dispatcher.core.busy_stops import record_busy_stop
-from skep.manager.orchestration.dispatcher.core.kills import choose_kill_delay_ns
 from skep.manager.orchestration.services.listening import record_listening
 from skep.manager.orchestration.services.oneshots import record_completion
 
@@ -48,6 +50,10 @@ _FACTS = {
     "limit": re.compile("[0-9]{1,19}"),
     "ports": re.compile("[0-9]{1,5}(?:,[0-9]{1,5}){0,99}"),
 }
+
+# More than a task can have. It keeps a worker from overflowing the total.
+CONNECTIONS_LIMIT = 1_000_000
+NAMES_LIMIT = 3
 
 
 def store_reports(
@@ -175,3 +181,70 @@ def is_newer(task: Task, report: TaskReport) -> bool:
         and report.status.counter > task.status.counter
         and order(report.status.state) >= order(task.status.state)
     )
+
+
+def record_busy_stop(tx: Transaction, task: Task) -> None:
+    """Add a task to its service's record, if the managers stopped it and it was still busy.
+
+    A final status is accepted only once, so no task is counted twice.
+    """
+    count = min(task.status.busy_connections, CONNECTIONS_LIMIT)
+    if count <= 0 or task.status.state is not TaskState.SHUTDOWN or task.is_wanted:
+        return
+    service = tx.get(Service, task.service_id)
+    if service is None or service.is_removing:
+        return
+    before = service.busy_stops or BusyStops()
+    record = BusyStops(
+        tasks=before.tasks + 1,
+        connections=before.connections + count,
+        latest_tasks=(*before.latest_tasks, task.name)[-NAMES_LIMIT:],
+    )
+    tx.update(replace(service, busy_stops=record))
+
+
+class _Pace(NamedTuple):
+    """The interval between two kills, and the maximum delay of a kill."""
+
+    interval_ns: int
+    max_delay_ns: int
+
+
+# Unhealthy replicas serve no clients, so they should be replaced soon.
+REPLICA_PACE = _Pace(5 * SECOND_NS, 30 * SECOND_NS)
+# An unhealthy member may still vote and replicate. The interval covers the default grace period and
+# restart delay.
+MEMBER_PACE = _Pace(20 * SECOND_NS, 120 * SECOND_NS)
+
+
+def choose_kill_delay_ns(view: View, task: Task, now_ns: int) -> int:
+    """Return the delay before a task that has just become unhealthy is killed.
+
+    Replicas often fail their health checks together, because of overload or a shared dependency.
+    Killing all of them at once would lose a cluster's quorum, and make them start at the same time.
+    The leader therefore gives each unhealthy task a delay. Kills are never canceled, and a worker
+    that does not receive the delay falls back to `skep.worker.core.health.kill_delay_s`.
+    """
+    service = view.get(Service, task.service_id)
+    if service is None or service.spec.mode.is_job:
+        return 0
+    others = [
+        other
+        for other in view.tasks_of_service(task.service_id)
+        if other.slot_name != task.slot_name
+    ]
+    last_kill_ns = max(map(_killed_at_ns, others), default=0)
+    if not last_kill_ns:
+        return 0
+    pace = REPLICA_PACE if budget_of(service.spec) is None else MEMBER_PACE
+    other_slots = len({other.slot_name for other in others if other.is_wanted})
+    interval_ns = min(pace.interval_ns, pace.max_delay_ns // max(other_slots, 1))
+    # The upper bound also covers times that a leader with a different clock recorded.
+    return min(max(last_kill_ns + interval_ns - now_ns, 0), pace.max_delay_ns)
+
+
+def _killed_at_ns(task: Task) -> int:
+    """Return when an unhealthy task was or will be killed, or 0 for other tasks."""
+    if task.kill_at_ns is None:
+        return 0
+    return min(task.kill_at_ns, task.finished_at_ns or task.kill_at_ns)

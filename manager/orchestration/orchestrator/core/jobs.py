@@ -21,8 +21,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.options.values import duration_text
 from skep.domain.rows.nodes import Availability, NodeState
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import RestartPolicy, ServiceMode, ServiceSpec
@@ -38,7 +39,6 @@ from skep.manager.orchestration.orchestrator.core.restart import (
 from skep.manager.orchestration.orchestrator.core.schedule import start_due_runs, without_old_runs
 from skep.manager.orchestration.orchestrator.core.slots import sort_by_age
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
-from skep.manager.orchestration.orchestrator.core.time_limit import end_overdue_runs
 from skep.manager.orchestration.services.runs import (
     NODE_RETURN_LIMIT_NS,
     replace_outdated_runs,
@@ -68,7 +68,7 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
     tasks: dict[int, list[Task]] = {}
     for task in snapshot.tasks:
         tasks.setdefault(task.run, []).append(task)
-    service = end_overdue_runs(snapshot.service, tasks, snapshot.now_ns, plan)
+    service = _end_overdue_runs(snapshot.service, tasks, snapshot.now_ns, plan)
     service = replace_outdated_runs(service, tasks, snapshot.now_ns)
     if not snapshot.is_cluster_paused:
         service = start_due_runs(service, tasks, clock_ns, snapshot.now_ns)
@@ -398,3 +398,40 @@ def _last_failure(tasks: Sequence[Task]) -> Task:
 
 def _is_started(task: Task) -> bool:
     return task.desired_state is DesiredState.RUNNING and task.node_id is not None
+
+
+def _end_overdue_runs(
+    service: Service, tasks: Mapping[int, Sequence[Task]], now_ns: int, plan: Plan
+) -> Service:
+    """Return the job with its overdue runs marked as timed out.
+
+    The deadline is derived from the run's stored start time, so it survives a leader change. Ending
+    a run needs no response from its nodes. `jobs` then stops its tasks, and the next run waits for
+    them unless the schedule allows overlap (see `concurrency`).
+
+    The latest spec's limit applies, so a limit can be added to a run that is already hung. `tasks`
+    maps each run number to the run's tasks.
+    """
+    limit_ns = service.spec.time_limit_ns
+    if limit_ns is None:
+        return service
+    for run in (service.job or JobStatus()).active:
+        if run.is_waiting:
+            continue
+        if now_ns < run.started_at_ns + limit_ns:
+            plan.recheck(run.started_at_ns + limit_ns)
+            continue
+        run_tasks = tasks.get(run.number, ())
+        done = {task.slot for task in run_tasks if task.status.state is TaskState.COMPLETE}
+        if done and len(done) >= run.desired:
+            continue
+        timed_out = replace(
+            run,
+            state=RunState.FAILED,
+            is_timed_out=True,
+            completed=len(done),
+            finished_at_ns=now_ns,
+            message=f"exceeded its time limit of {duration_text(limit_ns)}",
+        )
+        service = with_run(service, timed_out)
+    return service

@@ -8,13 +8,19 @@ they must always succeed: finishing a removal, and restoring a previously deploy
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from skep.domain.base import ServiceId
+from skep.domain.checks.secret_variables import decode_secrets
 from skep.domain.identity import Caller
 from skep.domain.releases import is_same_version
-from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.objects import Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.users import User
+from skep.domain.secret_variables import variable_secrets
+from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError, Code
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import UNKNOWN_USER, find_user
 from skep.manager.database.store.core.tables import View
@@ -23,15 +29,14 @@ from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core import (
     external,
     node_costs,
-    oneoffs,
     permissions,
     rollbacks,
-    secret_values,
     spec_limits,
     starts,
 )
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
 from skep.manager.workloads.authorization.core.ownership import Owners
+from skep.manager.workloads.authorization.core.permissions import check_access
 from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.resources.core import groups, quotas, restarts
 from skep.manager.workloads.resources.core.affinity import check_affinity
@@ -64,7 +69,7 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         if is_denied:
             # The remaining errors describe objects that the user may not be allowed to use.
             return
-    oneoffs.check_writes(tx, user)
+    _check_oneoffs(tx, user)
     with rejections.attempt(tx):
         groups.check_groups(tx)
     with rejections.attempt(tx):
@@ -73,7 +78,7 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         admission.check_writes(tx, user)
         external.check_writes(tx, user)
         # These read files, so they follow the checks of who may use them.
-        secret_values.check_values(tx)
+        _check_secret_values(tx)
         node_costs.check_costs(tx, user)
     restarts.check_restarts(tx)
 
@@ -174,3 +179,56 @@ def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
     if role.is_user and (user is None or user.role.certificate_role is not role):
         raise CallError(Code.PERMISSION_DENIED, f"{role.value} {name} has been removed")
     return user if role.is_limited else None
+
+
+def _check_oneoffs(tx: Transaction, user: User | None) -> None:
+    """Raise CallError if a transaction modifies a run, or starts one that `user` may not start.
+
+    A run has the access of its service, so a user may start one under the same conditions as an
+    exec in that service. Its spec is derived by the managers and never changes afterward.
+
+    `user` is the transaction's author, if the author is a limited user. The caller verifies that
+    the run belongs to one of the user's stacks.
+    """
+    for before, after in tx.rows():
+        if not isinstance(after, Service) or after.one_off is None:
+            continue
+        if isinstance(before, Service):
+            fields = ("spec", "job", "stack_id")
+            if any(getattr(before, field) != getattr(after, field) for field in fields):
+                raise failed_precondition(
+                    f"{after.name!r} is a one-off run, which cannot be changed or repeated; start "
+                    f"another with 'skep run service/{after.one_off.origin.service_name}'"
+                )
+        elif user is not None:
+            parent = tx.get(Service, after.one_off.origin.service_id)
+            assert parent is not None, after.id
+            for service in (parent, after):
+                check_access(tx, user, service, f"run commands in service {parent.name}")
+
+
+def _check_secret_values(tx: Transaction) -> None:
+    """Raise Rejected if a transaction stores a spec with variables that no task could be given.
+
+    The result depends on the secret's content, so this must run after the author has been
+    authorized to use the secret. Otherwise a template could test guesses against another stack's
+    secret.
+    """
+    for field, spec in _list_changed_specs(tx):
+        uses = variable_secrets(spec.task.run)
+        rows = {key: row for key, use in uses.items() if (row := tx.get(Secret, use.id))}
+        # A missing secret is reported when the references are resolved.
+        if rows and len(rows) == len(uses):
+            decode_secrets(spec, {key: row.spec for key, row in rows.items()}, field)
+
+
+def _list_changed_specs(tx: Transaction) -> Iterator[tuple[str, ServiceSpec]]:
+    """Yield each spec with its path in the request. Stacks are first, as they have better paths."""
+    for before, after in tx.rows():
+        if isinstance(after, Stack) and getattr(before, "spec", None) != after.spec:
+            for index, spec in enumerate(after.spec.services):
+                yield f"spec.services[{index}]", spec
+    for before, after in tx.rows():
+        old = before.spec.task.run if isinstance(before, Service) else None
+        if isinstance(after, Service) and after.spec.task.run != old:
+            yield "spec", after.spec

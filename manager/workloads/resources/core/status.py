@@ -15,6 +15,7 @@ from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.outages import AGENT, NETPROXY, OutageStage
 from skep.domain.rows.problems import Cause, Phase, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
@@ -23,6 +24,7 @@ from skep.domain.spec.service import ServiceMode
 from skep.domain.tasktext import Text
 from skep.explain.checks import describe_budget_wait
 from skep.explain.mass_loss import PACED
+from skep.explain.outages import describe_outage
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.allocator.core.networks import vip_networks
 from skep.manager.orchestration.orchestrator.core.canary import (
@@ -55,7 +57,6 @@ from skep.manager.orchestration.scheduler.core.place import unschedulable_proble
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.services.oneshots import is_repeating
 from skep.manager.workloads.resources.core.killed import list_killed
-from skep.manager.workloads.resources.core.outages import outage_problems
 from skep.manager.workloads.resources.core.readiness import (
     as_alone,
     has_no_listener,
@@ -136,7 +137,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
     done = {task.slot for task in latest if is_done(snapshot, task)}
     given_up = {task.slot for task in latest if has_given_up(snapshot, task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
-    outages = outage_problems(snapshot, tasks, SLOTS_LIMIT)
+    outages = _outage_problems(snapshot, tasks, SLOTS_LIMIT)
     errors = (
         *((Problem(text=describe_budget_wait(service, tasks)),) if service.budget_wait else ()),
         *outages,
@@ -546,3 +547,62 @@ def _job_problems(run: Run | None, tasks: tuple[Task, ...]) -> tuple[Problem, ..
         for slot, task in latest.items()
         if task.status.state is not TaskState.COMPLETE
     )
+
+
+def _outage_problems(
+    snapshot: Snapshot, tasks: Iterable[Task], slots_limit: int
+) -> tuple[Problem, ...]:
+    """Return each distinct DEGRADED or ENGINE_UNAVAILABLE problem, with its first few slots."""
+    names: dict[tuple[ProblemCode, Text], list[str]] = {}
+    for task in tasks:
+        node = snapshot.nodes.get(task.node_id or NodeId(""))
+        if node is None or not (
+            node.outages or node.is_unresponsive or task.status.is_health_unknown
+        ):
+            continue
+        if task.is_terminal or not task.is_wanted or snapshot.loss_reason(task) is not None:
+            continue
+        if text := _describe_doubt(snapshot, task, node):
+            names.setdefault((ProblemCode.DEGRADED, text), []).append(task.name)
+        elif text := _describe_engine(snapshot, task, node):
+            names.setdefault((ProblemCode.ENGINE_UNAVAILABLE, text), []).append(task.name)
+    return tuple(
+        Problem(cause=Cause(code=code), slots=tuple(sorted(slots)[:slots_limit]), text=text)
+        for (code, text), slots in names.items()
+    )
+
+
+def _describe_doubt(snapshot: Snapshot, task: Task, node: Node) -> Text:
+    """Return why a running task's last status does not show that it serves, or ""."""
+    if task.status.state is not TaskState.RUNNING:
+        return ""
+    if node.is_unresponsive and not node.is_rebooting:
+        return f"health unknown: node {node.name} is unresponsive"
+    if task.status.is_health_unknown:
+        reason = _describe_engine(snapshot, task, node)
+        if outage := node.find_outage(AGENT):
+            reason = describe_outage(outage, node.name)
+        fallback = f"node {node.name} has not reported the task's status"
+        return "health unknown: " + (reason or task.status.check_error or fallback)
+    outage = node.find_outage(NETPROXY)
+    if outage is not None and (task.attachments or snapshot.spec.ports):
+        return f"may be unreachable: {describe_outage(outage, node.name)}"
+    return ""
+
+
+def _describe_engine(snapshot: Snapshot, task: Task, node: Node) -> str:
+    """Return how an unavailable engine affects a task, or "" if it does not yet."""
+    outage = snapshot.find_engine_outage(task)
+    if outage is None:
+        return ""
+    text = describe_outage(outage, node.name)
+    if outage.stage is not OutageStage.LASTING:
+        is_affected = task.status.is_health_unknown or not task.status.is_up
+        return text if is_affected else ""
+    if snapshot.eviction_reason(task) is not None:
+        return text
+    if task.pinned_node_id is not None:
+        return f"{text}, and the task of a global service cannot move"
+    if snapshot.is_pinned(task):
+        return f"{text}, and the task cannot move because its data is on that node"
+    return f"{text}, and the task is not moved because it would have to stop first"

@@ -2,6 +2,9 @@
 
 The check inspects the rows that a transaction wrote, so it covers every API call. A deploy writes
 all of its specs before deferring any of them, so deferred writes are checked too.
+
+A stack can share only its own resources with its previews. Access to anything else must be granted
+by an admin.
 """
 
 from __future__ import annotations
@@ -15,19 +18,22 @@ from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.groups import owner_in
 from skep.domain.options.confinement import find_unsafe_mount, find_unsafe_process_user
 from skep.domain.options.previews import find_restricted_options
+from skep.domain.options.templates import may_expand_to
 from skep.domain.rows.images import builtin_images
-from skep.domain.rows.objects import Config, Network, Object, Secret, Service
+from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
+from skep.domain.spec.preview import READ_ONLY, SCHEDULES, is_allowed
 from skep.domain.spec.service import PROCESS, Resources, ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.previews import find_offers
 from skep.manager.orchestration.services.revisions import files_of, stack_name
 from skep.manager.workloads.authorization.core.ownership import Owners
-from skep.manager.workloads.authorization.core.previews import labels, offers
+from skep.manager.workloads.authorization.core.previews import labels
 from skep.manager.workloads.authorization.core.previews.boundary import (
     PROCESSES,
     RESERVATIONS,
@@ -62,7 +68,7 @@ def check_writes(tx: Transaction, user: User | None = None) -> None:
     denied: dict[str, list[Access]] = {}
     for before, after in tx.rows():
         if user is not None and isinstance(after, Stack):
-            offers.check_offers(user, before, after)
+            check_offers(user, before, after)
         stack = _find_preview(tx, after)
         if after is None or stack is None:
             continue
@@ -106,7 +112,7 @@ def _check_restricted_data(view: View, before: Object | None, after: Object) -> 
 
 
 def _check_owner(boundary: Boundary, access: Access, user: User | None) -> None:
-    if owner := offers.find_denying_owner(boundary, access.allowance, is_admin=user is None):
+    if owner := _find_denying_owner(boundary, access.allowance, is_admin=user is None):
         allowance = shlex.quote(access.allowance[:200])
         raise CallError(
             Code.PERMISSION_DENIED,
@@ -266,3 +272,63 @@ def _explain(boundary: Boundary, denied: list[Access]) -> str:
     if boundary.preview.is_stack_inferred:
         message += " and passing the stack's name on the command line when you deploy the preview"
     return message
+
+
+def _find_denying_owner(boundary: Boundary, needed: str, *, is_admin: bool) -> str:
+    """Return the stack that owns the `needed` resource if it has not shared it, or "".
+
+    An allowance granted by an admin does not require the owner's consent.
+    """
+    preview = boundary.preview
+    if preview is None or (is_admin and is_allowed(needed, preview.allow)):
+        return ""
+    owners = _find_owners(boundary.view, needed) - {"", boundary.name}
+    if is_allowed(needed, find_offers(boundary.view, preview)):
+        owners.discard(preview.stack)
+    return min(owners, default="")
+
+
+def _find_owners(view: View, needed: str) -> set[str]:
+    kind, _, name = needed.partition(":")
+    if kind == "image":
+        return {stack_of(name)}
+    if kind == "network":
+        network = view.named(Network, name)
+        return set() if network is None else {stack_name(view, network)}
+    if kind in ("config", "secret"):
+        file = view.named(Config, name) if kind == "config" else view.named(Secret, name)
+        return set() if file is None else {file.stack}
+    if kind != "volume":
+        return set()
+    source = name.removesuffix(READ_ONLY)
+    owners = {volume.stack for volume in view.all(Volume) if may_expand_to(source, volume.name)}
+    # A name with a stack's prefix belongs to that stack, even before the volume exists.
+    stacks = (stack.name for stack in view.all(Stack))
+    return owners | {
+        stack for stack in stacks if may_expand_to(source, f"{stack}_", is_prefix=True)
+    }
+
+
+def check_offers(user: User, before: Object | None, after: Stack) -> None:
+    """Prevent limited users from granting previews more access than they have themselves.
+
+    Otherwise, the allowance would take effect as soon as an admin deployed a preview.
+
+    Raises:
+        CallError: Only an admin may share the resource.
+    """
+    existing = before.spec.preview_allow if isinstance(before, Stack) else ()
+    for offer in after.spec.preview_allow:
+        kind, _, name = offer.partition(":")
+        is_own = name.startswith(f"{after.name}_") and "{{" not in name
+        if not (
+            offer in (*existing, SCHEDULES, RESERVATIONS)
+            or kind in ("alias", "config", "image", "network")
+            or (kind in ("secret", "volume") and (is_own or user.covers("")))
+        ):
+            raise CallError(
+                Code.PERMISSION_DENIED,
+                f"x-previews.allow: only admins may offer {offer[:200]!r} to the previews of stack "
+                f"{after.name!r}, not {user.role.value} {user.id}; remove it, or ask an admin to "
+                "deploy the stack once",
+            )

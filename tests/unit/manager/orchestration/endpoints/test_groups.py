@@ -16,7 +16,7 @@ from skep.explain.services import DiagnosisInput, explain
 from skep.explain.state import problems
 from skep.explain.transitions import describe_task
 from skep.listing.tasks import state_text
-from skep.manager.controllers.routes.core.causes import find_release, list_unavailable
+from skep.manager.controllers.routes.core.status import find_release, list_unavailable
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.endpoints.core.projection import project_service
 from skep.manager.orchestration.services import revisions

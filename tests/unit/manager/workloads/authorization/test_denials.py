@@ -30,7 +30,7 @@ from skep.domain.tasktext import quote, reveal
 from skep.errors import CallError, Code, Rejected
 from skep.manager.workloads.authorization.core import permissions, targets, writes
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
-from skep.manager.workloads.authorization.core.previews.offers import check_offers
+from skep.manager.workloads.authorization.core.previews.admission import check_offers
 from skep.manager.workloads.authorization.core.redaction import Access, Redactor
 from tests.support.principals import DEPLOYER_PRINCIPAL
 from tests.unit.manager.api.control import deployers
