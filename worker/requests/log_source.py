@@ -2,25 +2,111 @@
 
 An engine removes a task only after the store has a copy. A chunk from the engine is therefore
 intact if the store has no copy after it was read. Otherwise, the reader continues in the store.
+
+Their own positions differ, but they have the same lines in the same order. A cursor therefore
+identifies the last line that was sent, and a reader of the retained log skips up to that line.
 """
 
 from __future__ import annotations
 
+import re
+import zlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
-from skep.domain.base import TaskId, replace
+from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.logs import LogFilter, LogOrigin
 from skep.domain.messages.logs import LogLine, LogNoticeKind
 from skep.domain.messages.session import LogPage, LogStreamRequest
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.protocol import Engine, LogChunk, LogQuery, LogReader
 from skep.worker.logs.protocol import POSITION_PREFIX, LogStore
-from skep.worker.requests import log_cursor
-from skep.worker.requests.log_cursor import REORDER_WINDOW_NS, Cursor, Skipper
 from skep.worker.requests.running import call_owning_engine
+
+REORDER_WINDOW_NS = SECOND_NS
+"""How far the timestamps of stdout and stderr can be out of order."""
+# How much to hold back while looking for a line that may have been dropped.
+_HELD_BYTES_LIMIT = 256 * 1024
+_LINE_BYTES = 32
+_CURSOR = re.compile(r"([0-9]{1,19})\.([0-9]{1,19})\.([0-9]{1,10})")
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor:
+    """The position after `count` lines with this timestamp, the last of which has this checksum.
+
+    With `tail`, there can be more lines with the timestamp before the first that was counted.
+    """
+
+    time_ns: int = 0
+    count: int = 0
+    checksum: int = 0
+
+    @property
+    def since_ns(self) -> int:
+        """The time from which to read in order to find the position."""
+        return max(self.time_ns - REORDER_WINDOW_NS, 0) if self.count else self.time_ns
+
+
+def advance(cursor: Cursor | None, lines: Sequence[LogLine]) -> Cursor | None:
+    """Return the cursor after some more lines."""
+    if not lines:
+        return cursor
+    last = lines[-1]
+    count = sum([line.time_ns == last.time_ns for line in lines])
+    if cursor is not None and cursor.time_ns == last.time_ns:
+        count += cursor.count
+    return Cursor(max(last.time_ns, 0), count, _checksum(last))
+
+
+def _format_position(cursor: Cursor | None, native: str) -> str:
+    """Combine a cursor with the position of the engine's or the store's reader."""
+    prefix = "" if cursor is None else f"{cursor.time_ns}.{cursor.count}.{cursor.checksum}"
+    return f"{prefix}/{native}" if prefix or native else ""
+
+
+def _parse_position(position: str) -> tuple[Cursor | None, str]:
+    """Return the arguments of `_format_position`. What is invalid is left out."""
+    prefix, _, native = position.partition("/")
+    match = _CURSOR.fullmatch(prefix)
+    return None if match is None else Cursor(*map(int, match.groups())), native
+
+
+@dataclass
+class Skipper:
+    """Drops the lines up to a cursor from a log that is read from `Cursor.since_ns`."""
+
+    cursor: Cursor
+    is_done: bool = False
+    _count: int = 0
+    _held: list[LogLine] = field(default_factory=list)
+    _held_bytes: int = 0
+
+    def feed(self, lines: Sequence[LogLine], *, is_end: bool) -> tuple[LogLine, ...]:
+        """Return the lines that follow the cursor. There are none until `is_done` is set."""
+        cursor = self.cursor
+        for index, line in enumerate(lines):
+            if line.time_ns == cursor.time_ns:
+                self._count += 1
+                if self._count >= cursor.count and _checksum(line) == cursor.checksum:
+                    self.is_done = True
+                    return tuple(lines[index + 1 :])
+            elif line.time_ns > cursor.time_ns:
+                # This line has been sent only if the cursor's line is yet to come.
+                self._held.append(line)
+                self._held_bytes += len(line.text) + _LINE_BYTES
+                is_late = line.time_ns > cursor.time_ns + REORDER_WINDOW_NS
+                if is_late or self._held_bytes > _HELD_BYTES_LIMIT:
+                    self.is_done = True
+                    return (*self._held, *lines[index + 1 :])
+        self.is_done = is_end
+        return tuple(self._held) if is_end else ()
+
+
+def _checksum(line: LogLine) -> int:
+    return zlib.crc32(line.text, zlib.crc32(line.stream.value.encode()))
 
 
 @dataclass
@@ -66,17 +152,17 @@ class LogSource:
         self._reader: LogReader | None = None
         self._skipper: Skipper | None = None
         self._surplus = 0
-        self._cursor, self._native = log_cursor.parse_position(position)
+        self._cursor, self._native = _parse_position(position)
 
     @property
     def position(self) -> str:
         """Where a new source continues after the last page."""
-        return log_cursor.format_position(self._cursor, self._native)
+        return _format_position(self._cursor, self._native)
 
     def seek(self, position: str) -> None:
         """Close the reader, and continue from an earlier position."""
         self.close()
-        self._cursor, self._native = log_cursor.parse_position(position)
+        self._cursor, self._native = _parse_position(position)
 
     def skip_history(self, now_ns: int) -> None:
         """Continue with the lines that are written from now on."""
@@ -238,7 +324,7 @@ class LogSource:
         return replace(page, problem=problem, problem_kind=LogNoticeKind.NOT_COPIED)
 
     def _accept(self, lines: tuple[LogLine, ...], *, is_last: bool) -> LogPage:
-        self._cursor = log_cursor.advance(self._cursor, lines)
+        self._cursor = advance(self._cursor, lines)
         if lines:
             self.next_ns = lines[0].time_ns
         return LogPage(

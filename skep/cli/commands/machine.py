@@ -11,7 +11,6 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.commands import cluster_restore
 from skep.cli.commands.autolock import format_unlock_key
-from skep.cli.commands.manual_steps import print_settings, print_start_commands
 from skep.cli.commands.volume import SHARED_TRUST
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.machine import (
@@ -41,6 +40,8 @@ from skep.nodesetup.manager import become_manager
 CALL_DEADLINE_S = 30.0
 # The same minimum as in Docker Swarm.
 MIN_CERT_EXPIRY_S = 3600.0
+
+_MODULES = {MANAGER: "skep.manager.main", AGENT: "skep.worker.main"}
 
 
 def init(options: InitOptions) -> None:
@@ -81,8 +82,8 @@ def init(options: InitOptions) -> None:
             cluster_restore.print_manual_steps(restored)
         readiness.forget_exit_reason(machine)
         if not host.start(machine, MANAGER, NETPROXY, AGENT):
-            print_start_commands(machine, MANAGER, NETPROXY, AGENT)
-            print_settings(machine, options)
+            _print_start_commands(machine, MANAGER, NETPROXY, AGENT)
+            _print_settings(machine, options)
             return
         node = _wait_until_ready(machine, "init", is_manager=True)
 
@@ -278,7 +279,7 @@ def join(options: JoinOptions) -> None:
         units = (*((MANAGER,) if is_manager else ()), NETPROXY, AGENT)
         readiness.forget_exit_reason(machine)
         if not host.start(machine, *units):
-            print_start_commands(machine, *units)
+            _print_start_commands(machine, *units)
             return
         node = _wait_until_ready(machine, "join", is_manager=is_manager)
         for problem in readiness.wait_for_paths(machine):
@@ -394,3 +395,32 @@ def _demote_self(machine: Layout) -> None:
                 "Removing the last manager erases all cluster state",
                 Exit.REFUSED,
             ) from None
+
+
+def _print_start_commands(machine: Layout, *units: str) -> None:
+    """Print the commands that start the given units with the current Python interpreter."""
+    print(
+        f"Configuration written to {machine.config}. systemd is not available, so start these "
+        "processes manually:\n"
+    )
+    for unit in units:
+        module = _MODULES.get(unit, "skep.netproxy.main")
+        print(f"  {sys.executable} -P -m {module} --config {machine.config_file(unit)}")
+
+
+def _print_settings(machine: Layout, options: InitOptions) -> None:
+    """Print follow-up commands for `skep init` options that require a running cluster."""
+    name = (layout.read(machine.config_file(MANAGER)) or {}).get("name", "")
+    commands = []
+    # A restored database already has the node's availability set.
+    if options.availability != Availability.ACTIVE.value and options.restore is None:
+        commands.append(f"skep node update --availability {options.availability} {name}")
+    if options.node_timeout_s is not None:
+        commands.append(f"skep cluster update --node-timeout {options.node_timeout_s:g}s")
+    if options.storage:
+        commands.append("skep cluster update --storage")
+    if options.autolock:
+        commands.append("skep cluster update --autolock")
+    if commands:
+        print("\nWhen 'skep node ls' shows the node as ready, run:\n")
+        print("\n".join(f"  {command}" for command in commands))

@@ -5,25 +5,21 @@ Conflicts with existing objects are detected when the spec is written.
 
 from __future__ import annotations
 
+import graphlib
 import ipaddress
 import re
+from collections.abc import Collection, Sequence
 
 from skep.domain.base import Pairs, Struct, encode, replace
 from skep.domain.checks import groups
 from skep.domain.checks.affinity import check_affinity
-from skep.domain.checks.auto_update import check_auto_update
 from skep.domain.checks.autoscale import check_autoscale
 from skep.domain.checks.backups import check_backup
 from skep.domain.checks.budgets import check_budget, find_group_conflicts
 from skep.domain.checks.canary import check_canary
 from skep.domain.checks.container import check_container, check_files, check_network_mode
-from skep.domain.checks.health import check_health_checks
-from skep.domain.checks.hooks import check_hooks
-from skep.domain.checks.members import check_members
-from skep.domain.checks.order import check_order
 from skep.domain.checks.project import check_local_paths, check_project_mounts
 from skep.domain.checks.secret_variables import check_references
-from skep.domain.checks.sleep import check_sleep
 from skep.domain.ciphertext import STILL_ENCRYPTED, has_ciphertext
 from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
 from skep.domain.options.dockerdefaults import REMEMBERED
@@ -32,11 +28,19 @@ from skep.domain.options.service import CONTAINER_ONLY, DEFAULT_SPEC, SERVICE
 from skep.domain.options.templates import check_templates
 from skep.domain.options.values import name_problem
 from skep.domain.ports import find_reservation
+from skep.domain.project import display
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
 from skep.domain.secret_variables import iter_environments, mounted_secrets
+from skep.domain.sleep import wakes_on_connection
+from skep.domain.spec.container import PullPolicy
+from skep.domain.spec.hooks import Hook
+from skep.domain.spec.imagename import parse_builtin_image, parse_image, registry_of
 from skep.domain.spec.modes import check_mode
+from skep.domain.spec.order import Dependency
 from skep.domain.spec.preview import ALLOWANCES_LIMIT, allowance_problem
+from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import (
+    DOCKER,
     ENGINES,
     MAX_WATCH_NS,
     PROCESS,
@@ -48,12 +52,15 @@ from skep.domain.spec.service import (
     PortMode,
     Protocol,
     RunSpec,
+    ServiceMode,
     ServiceSpec,
     StackSpec,
     TaskSpec,
+    UpdateOrder,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from skep.errors import invalid_field
+from skep.domain.storage import is_anonymous, writable_storage_of
+from skep.errors import Rejected, invalid_field
 
 LABEL_KEY = re.compile(r"[!-~]{1,200}", re.ASCII)
 REQUEST_ID_LIMIT = 128
@@ -69,6 +76,9 @@ NARROWEST_PREFIX = 29
 # programs scan all of them for every connection.
 NETWORKS_LIMIT = 15
 ALIASES_LIMIT = 64
+
+# The limit applies to each kind of hook. Hooks run sequentially and delay the task.
+HOOKS_LIMIT = 20
 
 
 def check_stack(spec: StackSpec, field: str = "spec") -> None:
@@ -90,7 +100,7 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
             raise invalid_field(f"{field}.services[{index}].name", message)
     for index, message in find_group_conflicts(spec.services):
         raise invalid_field(f"{field}.services[{index}].disruption_budget", message)
-    check_order(spec.dependencies, names, f"{field}.dependencies")
+    _check_order(spec.dependencies, names, f"{field}.dependencies")
     for problem in groups.find_problems(spec.services, spec.dependencies):
         index = [service.name for service in spec.services].index(problem.service)
         raise invalid_field(f"{field}.services[{index}].{problem.field}", problem.message)
@@ -141,15 +151,15 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
     check_affinity(spec, field)
     check_budget(spec, field)
     check_backup(spec, field)
-    check_auto_update(spec, field)
+    _check_auto_update(spec, field)
     check_autoscale(spec, field)
-    check_sleep(spec, field)
-    check_members(spec, field)
+    _check_sleep(spec, field)
+    _check_members(spec, field)
     check_ports(spec, field)
     check_project_mounts(spec.task.run.mounts, f"{field}.task.run.mounts")
     check_references(spec, field)
     _check_run(spec.task.run, f"{field}.task.run", spec.task.engine, spec.labels)
-    check_health_checks(spec, field)
+    _check_health_checks(spec, field)
     for name in ("cpu_nano", "memory_bytes"):
         limit, reserved = getattr(spec.task.limits, name), getattr(spec.task.reservations, name)
         if limit is not None and reserved is not None and reserved > limit:
@@ -364,7 +374,7 @@ def _check_run(run: RunSpec, field: str, engine: str, labels: Pairs) -> None:
         for name, value in variables:
             if has_ciphertext(value):
                 raise invalid_field(f"{field}.{path}.{name}", STILL_ENCRYPTED)
-    check_hooks(run, field, engine)
+    _check_hooks(run, field, engine)
     check_templates(run, field, labels)
 
 
@@ -451,3 +461,166 @@ def check_shared_ports(
                 )
     for key, port in fixed:
         published.setdefault(key, []).append((service.name, port))
+
+
+def _check_auto_update(spec: ServiceSpec, field: str) -> None:
+    """Reject automatic updates for a service that has no tag to follow."""
+    if spec.auto_update is None:
+        return
+    if not spec.auto_update.schedule:
+        message = "requires 'schedule', a cron expression such as '0 4 * * *'"
+        raise invalid_field(f"{field}.auto_update", message)
+    if problem := _find_auto_update_problem(spec):
+        raise invalid_field(f"{field}.auto_update", f"has no tag to follow, because {problem}")
+
+
+def _find_auto_update_problem(spec: ServiceSpec) -> str:
+    run = spec.task.run
+    if spec.task.engine != DOCKER:
+        return "the service runs as a process; remove the key"
+    if parse_builtin_image(run.image) is not None:
+        return "the image is built or pushed through Skep, and a deploy releases it; remove the key"
+    if "@" in run.image or not registry_of(run.image):
+        return "the image is pinned to a digest; remove the digest or the key"
+    if run.container.pull_policy is PullPolicy.NEVER:
+        return "pull_policy is 'never'; remove one of them"
+    return ""
+
+
+def _check_sleep(spec: ServiceSpec, field: str) -> None:
+    """Raise Rejected if a service has a minimum of 0, but would not wake for all of its clients."""
+    if wakes_on_connection(spec) and (problem := _find_sleep_problem(spec)):
+        raise invalid_field(
+            f"{field}.autoscale.min_replicas",
+            f"cannot be 0, because {problem}, or set the minimum to 1",
+        )
+
+
+def _find_sleep_problem(spec: ServiceSpec) -> str:
+    if mode := spec.task.run.container.network_mode:
+        return f"connections cannot be held with network mode '{mode[:40]}'; remove the mode"
+    if spec.endpoint_mode is EndpointMode.DNSRR:
+        return "a service in endpoint mode 'dnsrr' has no address while it sleeps; use mode 'vip'"
+    ports: tuple[Port | ExposedPort, ...] = (*spec.ports, *spec.exposed)
+    for port in ports:
+        if port.protocol is not Protocol.TCP:
+            name = f"{port.target}/{port.protocol.value}"
+            return f"only TCP connections wake a service; remove port {name}"
+        if isinstance(port, Port) and port.mode is PortMode.HOST:
+            return f"host-mode port {port.target} is open only while a task runs; use ingress mode"
+    if not (spec.task.networks or is_on_ingress(spec)):
+        return "nothing could wake the service; add a route, a published port, a network or a queue"
+    return ""
+
+
+def _check_hooks(run: RunSpec, field: str, engine: str) -> None:
+    """Raise Rejected if the engine cannot run one of the hooks."""
+    for name in ("pre_start", "post_start", "pre_stop"):
+        hooks: tuple[Hook, ...] = getattr(run, name)
+        if len(hooks) > HOOKS_LIMIT:
+            raise invalid_field(
+                f"{field}.{name}", f"too many hooks: {len(hooks)}, the limit is {HOOKS_LIMIT}"
+            )
+        for index, hook in enumerate(hooks):
+            where = f"{field}.{name}[{index}]"
+            if engine == PROCESS:
+                _check_process_hook(hook, where)
+            elif hook.image:
+                try:
+                    parse_image(hook.image)
+                except Rejected as error:
+                    raise invalid_field(f"{where}.image", str(error)) from None
+
+
+def _check_process_hook(hook: Hook, field: str) -> None:
+    if not hook.command or not hook.command[0]:
+        raise invalid_field(f"{field}.command", "'command' is required")
+    if hook.user:
+        raise invalid_field(
+            f"{field}.user",
+            "'user' is not supported with the 'process' engine, where hooks run as the service's "
+            "user",
+        )
+    for name, value in (("image", hook.image), ("privileged", hook.is_privileged)):
+        if value:
+            raise invalid_field(field, f"'{name}' requires a container; use the 'docker' engine")
+
+
+def _check_health_checks(spec: ServiceSpec, field: str) -> None:
+    """Raise Rejected if a check of the service has no test or cannot have an effect."""
+    run, field = spec.task.run, f"{field}.task.run"
+    if run.health is not None and not run.health.test and spec.task.engine == PROCESS:
+        raise invalid_field(f"{field}.health.test", "must start with NONE, CMD or CMD-SHELL")
+    checks = {"ready": run.ready, "leader": run.leader, "safe_to_stop": run.safe_to_stop}
+    for name, check in checks.items():
+        if check is None:
+            continue
+        if not check.has_test:
+            raise invalid_field(
+                f"{field}.{name}.test", "a command, an HTTP probe or a TCP probe is required"
+            )
+        if any("\0" in word for word in check.test):
+            raise invalid_field(f"{field}.{name}.test", "must not contain a NUL character")
+    if run.ready is not None and spec.mode.is_job:
+        raise invalid_field(
+            f"{field}.ready",
+            "a job runs to completion and cannot have a readiness check; remove it",
+        )
+    if run.safe_to_stop is not None and spec.mode.is_job:
+        raise invalid_field(
+            f"{field}.safe_to_stop",
+            "a job runs to completion and cannot have a safe-to-stop check; remove it",
+        )
+
+
+def _check_members(spec: ServiceSpec, field: str) -> None:
+    """Raise Rejected if a service's settings do not let each member keep separate data."""
+    if not spec.has_members:
+        return
+    if spec.mode is not ServiceMode.REPLICATED:
+        raise invalid_field(
+            f"{field}.has_members",
+            f"not supported in mode '{spec.mode.value}', because members are long-running tasks "
+            "with slot numbers; use mode 'replicated' or remove it",
+        )
+    for index, mount in enumerate(spec.task.run.mounts):
+        where, target = f"{field}.task.run.mounts[{index}]", mount.target[:80]
+        if mount.is_read_only:
+            continue
+        if mount.project is not None:
+            raise invalid_field(
+                where,
+                f"members cannot write to the relative mount {display(mount.project.path)[:80]}, "
+                f"which is one volume for all replicas; use a named volume, as in 'data:{target}', "
+                "or add ':ro'",
+            )
+        if is_anonymous(mount) and not spec.task.scratch_volumes:
+            raise invalid_field(
+                where,
+                f"members would lose the anonymous volume {target} with each task; give it a "
+                f"name, as in 'data:{target}', or set 'x-scratch-volumes: true'",
+            )
+    for name, policy in (("update", spec.update), ("rollback", spec.rollback)):
+        if policy.order is UpdateOrder.START_FIRST and (storage := writable_storage_of(spec)):
+            raise invalid_field(
+                f"{field}.{name}.order",
+                f"with start-first, two tasks of a member would write to "
+                f"{storage[0].mount.target[:80]} at the same time; remove it",
+            )
+
+
+def _check_order(order: Sequence[Dependency], names: Collection[str], field: str) -> None:
+    """Raise Rejected if dependencies name an unknown service or form a cycle."""
+    needs: dict[str, list[str]] = {}
+    for index, dependency in enumerate(order):
+        for name, key in ((dependency.service, "service"), (dependency.on, "on")):
+            if name not in names and (key == "service" or dependency.is_required):
+                where = f"{field}[{index}].{key}"
+                raise invalid_field(where, f"service {name[:60]!r} not found in this stack")
+        needs.setdefault(dependency.service, []).append(dependency.on)
+    try:
+        graphlib.TopologicalSorter(needs).prepare()
+    except graphlib.CycleError as error:
+        # graphlib lists each dependency before its dependent.
+        cycle = " -> ".join(error.args[1][::-1])
+        raise invalid_field(field, f"circular dependency: {cycle}") from None

@@ -33,7 +33,6 @@ from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters import (
     adoption,
-    attach,
     cgroup,
     execution,
     files,
@@ -267,9 +266,9 @@ class ProcessEngine:
         starting = execution.start(self._env, self._work, task, self._tools, spec)
         return await self._work.start_execution(f"engine-exec-{task_id}", starting)
 
-    async def attach(self, task_id: TaskId, spec: ExecSpec) -> attach.ProcessAttachment:
+    async def attach(self, task_id: TaskId, spec: ExecSpec) -> execution.ProcessAttachment:
         """Attach to a prepared task's standard streams. Raises Rejected on failure."""
-        return await attach.attach(self._env, await self._get(task_id), spec)
+        return await execution.attach(self._env, await self._get(task_id), spec)
 
     async def existing(self) -> Sequence[ExistingTask]:
         adopted = []

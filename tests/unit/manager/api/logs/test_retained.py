@@ -334,7 +334,7 @@ def test_node_cannot_send_logs_outside_the_request(
         store = harness.retained[W1]
         logs = await store.list_logs(await store.list_owners())
         monkeypatch.setattr(
-            "skep.worker.requests.log_selection.LogSelector.select", lambda *_: logs
+            "skep.worker.requests.log_publication.LogSelector.select", lambda *_: logs
         )
         assert set(await read(harness, since_ns=2)) == {"[node unresponsive]"}
 
