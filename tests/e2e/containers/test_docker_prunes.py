@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote
 
@@ -18,20 +17,14 @@ from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import Mount, MountKind, ProjectMount
 from skep.errors import Rejected
 from skep.worker.storage.core.copies import find_foreign_use, find_foreign_writer
-from tests.e2e.dockerbench import NODE, Bench, assignment, eventually, on_bench
+from tests.e2e.dockerbench import NODE, Bench, assignment, docker, eventually, on_bench
 from tests.support import podman
-from tests.support.dockerd import Dockerd, dockerd, unavailable_reason
+from tests.support.dockerd import Dockerd
+
+__all__ = ["docker"]
 
 NAMED = Mount(kind=MountKind.VOLUME, source="data", target="/data", is_no_copy=True)
 RELATIVE = replace(NAMED, project=ProjectMount(path="data", root="data"))
-
-
-@pytest.fixture(scope="module")
-def docker() -> Iterator[Dockerd]:
-    if reason := unavailable_reason():
-        pytest.skip(reason)
-    with dockerd() as engine:
-        yield engine
 
 
 def prune(docker: Dockerd) -> None:
