@@ -8,7 +8,7 @@ from skep.cli.views.busy_stops import BusyStopWarnings
 from skep.domain.base import replace
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.states import TaskState
-from skep.manager.orchestration.dispatcher.core.statuses import CONNECTIONS_LIMIT
+from skep.manager.orchestration.dispatcher.core.statuses import BUSY_CONNECTIONS_LIMIT
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.stage import Stage, spec
 
@@ -55,4 +55,4 @@ def test_stop_without_connections_is_not_reported(connections: int) -> None:
 
 def test_count_from_a_worker_is_limited() -> None:
     (line,) = scale_down(start(replicas=1), 0, connections=2**62)
-    assert f"while {CONNECTIONS_LIMIT} connections" in line
+    assert f"while {BUSY_CONNECTIONS_LIMIT} connections" in line

@@ -76,7 +76,8 @@ OnAccepted = Callable[[], Awaitable[None]]
 class SessionUsage:
     """The sessions in the tasks of services that can sleep. `now` returns monotonic seconds.
 
-    Nodes do not count them as inbound connections. All of them pass through the leader.
+    Exec sessions, copies and forwarded connections keep a service awake, but nodes do not count
+    them as inbound connections. All of them pass through the leader.
     """
 
     def __init__(self, now: Callable[[], float]) -> None:

@@ -552,14 +552,14 @@ def _check_health_checks(spec: ServiceSpec, field: str) -> None:
     if run.health is not None and not run.health.test and spec.task.engine == PROCESS:
         raise invalid_field(f"{field}.health.test", "must start with NONE, CMD or CMD-SHELL")
     checks = {"ready": run.ready, "leader": run.leader, "safe_to_stop": run.safe_to_stop}
-    for name, check in checks.items():
-        if check is None:
+    for name, probe in checks.items():
+        if probe is None:
             continue
-        if not check.has_test:
+        if not probe.has_test:
             raise invalid_field(
                 f"{field}.{name}.test", "a command, an HTTP probe or a TCP probe is required"
             )
-        if any("\0" in word for word in check.test):
+        if any("\0" in word for word in probe.test):
             raise invalid_field(f"{field}.{name}.test", "must not contain a NUL character")
     if run.ready is not None and spec.mode.is_job:
         raise invalid_field(

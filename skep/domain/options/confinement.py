@@ -287,8 +287,8 @@ def _find_unsafe_tmpfs_options(options: Pairs) -> str:
 def _find_unsafe_volume_options(options: Pairs, *, is_expanded: bool) -> str:
     """Describe an admin-only option of the local volume driver, or return "" if there is none.
 
-    Root passes them to mount(8) or to a container engine as one comma-separated string, in which
-    quotes and commas are significant. Both the option names and the characters in values are
+    Root passes mount options to mount(8) or to a container engine as one comma-separated string, in
+    which quotes and commas are significant. Both the option names and the characters in values are
     therefore allowlisted.
 
     The description never includes an option's value, which may be a password. Unless `is_expanded`

@@ -52,8 +52,8 @@ _FACTS = {
 }
 
 # More than a task can have. It keeps a worker from overflowing the total.
-CONNECTIONS_LIMIT = 1_000_000
-NAMES_LIMIT = 3
+BUSY_CONNECTIONS_LIMIT = 1_000_000
+BUSY_NAMES_LIMIT = 3
 
 
 def store_reports(
@@ -188,7 +188,7 @@ def record_busy_stop(tx: Transaction, task: Task) -> None:
 
     A final status is accepted only once, so no task is counted twice.
     """
-    count = min(task.status.busy_connections, CONNECTIONS_LIMIT)
+    count = min(task.status.busy_connections, BUSY_CONNECTIONS_LIMIT)
     if count <= 0 or task.status.state is not TaskState.SHUTDOWN or task.is_wanted:
         return
     service = tx.get(Service, task.service_id)
@@ -198,7 +198,7 @@ def record_busy_stop(tx: Transaction, task: Task) -> None:
     record = BusyStops(
         tasks=before.tasks + 1,
         connections=before.connections + count,
-        latest_tasks=(*before.latest_tasks, task.name)[-NAMES_LIMIT:],
+        latest_tasks=(*before.latest_tasks, task.name)[-BUSY_NAMES_LIMIT:],
     )
     tx.update(replace(service, busy_stops=record))
 

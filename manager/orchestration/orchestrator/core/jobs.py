@@ -406,7 +406,7 @@ def _end_overdue_runs(
     """Return the job with its overdue runs marked as timed out.
 
     The deadline is derived from the run's stored start time, so it survives a leader change. Ending
-    a run needs no response from its nodes. `jobs` then stops its tasks, and the next run waits for
+    a run needs no response from its nodes. Its tasks are then stopped, and the next run waits for
     them unless the schedule allows overlap (see `concurrency`).
 
     The latest spec's limit applies, so a limit can be added to a run that is already hung. `tasks`

@@ -484,8 +484,8 @@ def _replacement(snapshot: Snapshot, slot: Slot) -> Task | None:
 def keep_diverged_tasks(snapshot: Snapshot, plan: Plan) -> Plan:
     """Drop the decisions that would stop a task that must keep running, and return the plan.
 
-    Every plan passes through `keep_diverged_tasks`, so it does not matter why a task would be
-    stopped. A dropped decision is made again in a later pass, once an administrator has decided.
+    Every plan passes through this function, so it does not matter why a task would be stopped.
+    A dropped decision is made again in a later pass, once an administrator has decided.
     """
     if not any(decision.updated for decision in plan.decisions):
         return plan
