@@ -12,7 +12,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """A structured command suggestion, which the web UI renders as a button or a link."""
 
     name: str
-    """The name of a change in `skep.ui.remedies.LABELS`, or of a link: "logs" or "usage"."""
+    """The name of a change in `skep.ui.details.LABELS`, or of a link: "logs" or "usage"."""
     ref: str = ""
     """The service, task, stack or node to act on."""
     arguments: tuple[tuple[str, str], ...] = ()

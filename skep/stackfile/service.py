@@ -13,6 +13,7 @@ from skep.domain.groups import SERVICE_PREFIX, owner_in
 from skep.domain.options.option import with_value
 from skep.domain.options.service import SERVICE
 from skep.domain.secret_variables import bind_secrets
+from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import (
     DOCKER,
@@ -46,7 +47,6 @@ from skep.stackfile.errors import StackFileError
 from skep.stackfile.files import Files
 from skep.stackfile.health import NO_TEST, read_health, read_ready, read_safe_to_stop
 from skep.stackfile.hidden_secrets import refer_to_secrets
-from skep.stackfile.logs import read_log
 from skep.stackfile.members import with_members
 from skep.stackfile.mounts import ProjectPaths, Volumes, has_only_named_volumes, read_mounts
 from skep.stackfile.namespaces import SharedNamespace, list_references
@@ -58,7 +58,7 @@ from skep.stackfile.plaintexts import (
     warn_about_plain_settings,
 )
 from skep.stackfile.ports import PlacedPort, read_ports
-from skep.stackfile.reader import Cursor, Fields, Readers
+from skep.stackfile.reader import USE_DOCKER_HINT, Cursor, Fields, Readers
 
 BRIDGE = "bridge"
 _MODE = "task.run.container.network_mode"
@@ -233,7 +233,7 @@ def _values(cursor: Cursor, fields: Fields) -> dict[str, Any]:
     settings["autoscale"] = fields.read(autoscale.KEY, autoscale.read_autoscale, None)
     if budgets.KEY in fields:
         settings["disruption_budget"] = fields.read(budgets.KEY, budgets.read_budget, None)
-    return settings | fields.read_settings("logging", read_log)
+    return settings | fields.read_settings("logging", _read_log)
 
 
 def _mount_settings(fields: Fields, context: StackContext) -> dict[str, Any]:
@@ -468,3 +468,28 @@ def _child(cursor: Cursor, name: str) -> Cursor:
             if key.text == name:
                 return value
     return cursor
+
+
+def _read_log(cursor: Cursor) -> dict[str, Any]:
+    """Read a process's log retention limits or a container's log settings, keyed by spec field."""
+    fields = cursor.fields(keys.LOGGING)
+    driver = fields.read("driver", Cursor.text, "")
+    is_container = cursor.engine == DOCKER
+    limits: dict[str, Any] = {}
+    if driver in ("", *FILE_LOG_DRIVERS):
+        if (options := fields.get("options")) is not None:
+            section = keys.CONTAINER_LOG_OPTIONS if is_container else keys.LOG_OPTIONS
+            known = [option for option in SERVICE if option.field.startswith("task.run.log.")]
+            limits = options.fields(section).values(known, path="logging.options.")
+    elif not is_container:
+        raise fields["driver"].error(
+            f"log driver '{driver[:40]}' is not supported for processes; remove 'driver' to "
+            f"store logs on the node, or {USE_DOCKER_HINT}"
+        )
+    if not is_container:
+        return limits
+    # As in Compose, the engine receives the options as written.
+    return {
+        "task.run.container.log_driver": driver,
+        "task.run.container.log_options": fields.read("options", Cursor.labels, None) or (),
+    }

@@ -1,13 +1,21 @@
-"""A blocking wrapper around aiodocker, for any address that `docker --host` accepts."""
+"""A blocking wrapper around aiodocker, for any address that `docker --host` accepts.
+
+Like the Docker CLI, the tunnel runs `docker system dial-stdio` on the remote host. Unlike
+aiodocker's built-in SSH support, ssh(1) honors the user's entire SSH configuration and can prompt
+for input.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
+import socket
 import ssl
+import subprocess
+import tempfile
 import urllib.parse
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -15,7 +23,6 @@ import aiodocker
 import aiohttp
 
 from skep.errors import ErrorKind, OperationError
-from skep.swarmimport.tunnel import SshTunnel
 
 T = TypeVar("T")
 
@@ -26,6 +33,9 @@ _TLS_PORT, _PORT = 2376, 2375
 _STDOUT = 1
 # The status that aiodocker reports for connection errors.
 _CONNECTION_FAILED = 900
+
+# ssh exits once its connection is closed, unless the remote host is unresponsive.
+EXIT_TIMEOUT_S = 5.0
 
 
 class EngineError(Exception):
@@ -146,3 +156,51 @@ def _is_address(text: str) -> bool:
     return bool(url.path if url.scheme == "unix" else url.hostname) and (
         url.scheme in ("unix", "tcp", "ssh")
     )
+
+
+class SshTunnel:
+    """Runs one ssh process for each connection to a private Unix socket."""
+
+    def __init__(self, address: urllib.parse.SplitResult) -> None:
+        destination = f"{address.username}@" if address.username else ""
+        destination += address.hostname or ""
+        port = ("-p", str(address.port)) if address.port else ()
+        self._command = ("ssh", *port, "--", destination, "docker", "system", "dial-stdio")
+        self._processes: list[subprocess.Popen[bytes]] = []
+        self.error: OSError | None = None
+        """The reason that ssh could not be started, if any."""
+
+    @contextlib.asynccontextmanager
+    async def listen(self) -> AsyncIterator[str]:
+        """Accept connections until the context exits. Yields the path of the socket."""
+        loop = asyncio.get_running_loop()
+        with (
+            tempfile.TemporaryDirectory(prefix="skep-") as directory,
+            socket.socket(socket.AF_UNIX) as listener,
+        ):
+            path = f"{directory}/docker.sock"
+            listener.bind(path)
+            listener.listen()
+            loop.add_reader(listener, self._accept, listener)
+            try:
+                yield path
+            finally:
+                loop.remove_reader(listener)
+                await asyncio.to_thread(self._wait_for_processes)
+
+    def _accept(self, listener: socket.socket) -> None:
+        connection, _ = listener.accept()
+        with connection:
+            fd = connection.fileno()
+            try:
+                self._processes.append(subprocess.Popen(self._command, stdin=fd, stdout=fd))
+            except OSError as error:
+                self.error = error
+
+    def _wait_for_processes(self) -> None:
+        for process in self._processes:
+            try:
+                process.wait(EXIT_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()

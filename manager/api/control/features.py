@@ -85,7 +85,7 @@ def _load_backups() -> Sequence[Handler]:
 def _load_restores() -> Sequence[Handler]:
     from skep.manager.operations.restores import reads
     from skep.manager.operations.restores.core import recovery, requests
-    from skep.manager.workloads.resources.core.retained import remove_retained_copy
+    from skep.manager.workloads.resources.core.volumes import remove_retained_copy
 
     writes = requests.restore_backup, recovery.recover_volume, remove_retained_copy
     return *writes, reads.plan_recovery

@@ -48,7 +48,7 @@ from skep.manager.operations.restores.core.steps import JobResult, is_renamed
 from skep.manager.orchestration.dispatcher.core.nodes import node_name
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import require_holder
+from skep.manager.workloads.resources.core.volumes import require_holder
 from skep.restic.errors import Failure
 
 # A check that hangs must not keep its scratch volume forever.

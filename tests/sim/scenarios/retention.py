@@ -14,7 +14,7 @@ from skep.domain.principal import Principal
 from skep.errors import CallError, Code
 from skep.manager.operations.restores import jobs, reaper
 from skep.manager.operations.restores.core import retention
-from skep.manager.workloads.resources.core import retained
+from skep.manager.workloads.resources.core import volumes
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World
 from tests.sim.scenarios.restores import VOLUME, WITHIN_S, deploy
@@ -57,7 +57,7 @@ class _Disks:
         with (
             mock.patch.object(jobs, "run_job", self.run_job),
             mock.patch.multiple(reaper, run_job=self.run_job, POLL_S=POLL_S),
-            mock.patch.object(retained, "RETENTION_NS", RETENTION_S * SECOND_NS),
+            mock.patch.object(volumes, "RETENTION_NS", RETENTION_S * SECOND_NS),
             mock.patch.object(retention, "COUNT_PERIOD_NS", COUNT_PERIOD_S * SECOND_NS),
         ):
             yield

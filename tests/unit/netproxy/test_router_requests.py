@@ -12,8 +12,7 @@ from skep.domain.base import ServiceId
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.messages.history import LATENCY_BOUNDS_S, MEASURES, Subject
 from skep.domain.rows.analysis import RouteCounts
-from skep.netproxy.router.core.failures import TRACE_S
-from skep.netproxy.router.core.requests import RECENT_S, Bucket, RequestTotals
+from skep.netproxy.router.core.requests import RECENT_S, TRACE_S, Bucket, RequestTotals
 from skep.netproxy.router.core.scrape import Scrape, ScrapeParser
 
 ROUTERS, HOST, ID = "traefik.http.routers.", "shop.example.org", ServiceId("s1")

@@ -13,7 +13,7 @@ import pytest
 from skep import client, explain
 from skep.client import Cluster
 from skep.domain.rows.users import UserRole
-from skep.ui import changes, remedies
+from skep.ui import changes, details
 from skep.ui.calls import BadRequest, Change, Params, Plan, Result
 from skep.ui.changes import CHANGES, plan_or_apply
 from tests.support.inprocess import ADDRESSES, InProcessCluster
@@ -208,5 +208,5 @@ def test_confirmation_must_be_typed(
 def test_every_suggested_action_has_a_button() -> None:
     sources = "".join(path.read_text() for path in Path(explain.__file__).parent.glob("*.py"))
     suggested = set(re.findall(r'\bcommand\(\s*(?:f?"[^"]*"|line),\s*"([a-z-]+)"', sources))
-    assert {"promote", "run-job"} <= suggested <= {*remedies.LABELS, *remedies.LINKS}
-    assert remedies.LABELS.keys() <= CHANGES.keys()
+    assert {"promote", "run-job"} <= suggested <= {*details.LABELS, *details.LINKS}
+    assert details.LABELS.keys() <= CHANGES.keys()

@@ -37,12 +37,12 @@ from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.authorization.core.ownership import denied
 from skep.manager.workloads.authorization.core.permissions import check_retained, limited_user
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import (
+from skep.manager.workloads.resources.core.volumes import (
+    choose_node,
     find_retained,
     find_unknown,
     require_holder,
 )
-from skep.manager.workloads.resources.core.volumes import choose_node
 
 PHASES = tuple(phase for phase in steps.PHASES if phase is not OperationPhase.CHECKING)
 USE_FILES = "to export the files instead of a dump, use --raw"

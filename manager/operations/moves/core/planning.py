@@ -32,7 +32,7 @@ from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.volumes.copies import unusable_reason
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.holds import find_users
-from skep.manager.workloads.resources.core.retained import why_cannot_retain
+from skep.manager.workloads.resources.core.volumes import why_cannot_retain
 
 
 def locations_on(volume: Volume, node_id: NodeId) -> list[Location]:

@@ -38,8 +38,7 @@ from skep.manager.orchestration.scheduler.core.members import (
 from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import set_expiry
-from skep.manager.workloads.resources.core.volumes import delete_old_copy
+from skep.manager.workloads.resources.core.volumes import delete_old_copy, set_expiry
 
 PHASES = (
     OperationPhase.QUEUED,

@@ -59,8 +59,7 @@ from skep.manager.orchestration.services.principals import is_in_preview
 from skep.manager.workloads.authorization.core import data
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import find_retained
-from skep.manager.workloads.resources.core.volumes import volume_views
+from skep.manager.workloads.resources.core.volumes import find_retained, volume_views
 
 # Covers the time that nodes take to reconnect. Only lost data waits for a node indefinitely.
 PLACEMENT_LIMIT_NS = 300 * SECOND_NS

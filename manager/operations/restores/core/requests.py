@@ -55,14 +55,14 @@ from skep.manager.workloads.authorization.core.naming import check_name
 from skep.manager.workloads.authorization.core.ownership import Owners, denied
 from skep.manager.workloads.resources.core import holds, volumes
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import (
+from skep.manager.workloads.resources.core.volume_users import VolumeUsers
+from skep.manager.workloads.resources.core.volumes import (
     check_retained_quota,
+    describe_usage,
     find_retained,
     require_holder,
     why_cannot_retain,
 )
-from skep.manager.workloads.resources.core.volume_users import VolumeUsers
-from skep.manager.workloads.resources.core.volumes import describe_usage
 
 # Active restores per deployer. Each takes a stream, and disk space that no quota covers.
 ACTIVE_LIMIT = 4

@@ -15,7 +15,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration import ledger
-from skep.manager.workloads.resources.core.retained import choose_holder
+from skep.manager.workloads.resources.core.volumes import choose_holder
 
 # How often the remaining time is stored. A new leader does not count what was not stored.
 COUNT_PERIOD_NS = 3600 * SECOND_NS

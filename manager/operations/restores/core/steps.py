@@ -51,10 +51,9 @@ from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.data import restriction_of_volume
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.retained import set_expiry
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
-from skep.manager.workloads.resources.core.volumes import volume_views
+from skep.manager.workloads.resources.core.volumes import set_expiry, volume_views
 
 PHASES = (
     OperationPhase.QUEUED,

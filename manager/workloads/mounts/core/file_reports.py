@@ -50,7 +50,7 @@ from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.mounts.core import stored_content
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey, is_given_up
 from skep.manager.workloads.mounts.core.project_layout import Layout, locate
-from skep.manager.workloads.resources.core import retained
+from skep.manager.workloads.resources.core import volumes
 
 _READING = (OperationKind.BACKUP, OperationKind.EXPORT)
 # Keeps a time that a node reports from overflowing.
@@ -389,10 +389,10 @@ def _expect_retained(tx: Transaction, mount: Mount, nodes: Sequence[NodeId], cop
     """Record the copies that nodes make before they overwrite files."""
     volume = tx.named(Volume, mount.source)
     assert volume is not None, mount.source
-    if reason := retained.why_cannot_retain(volume, can_discard=False):
+    if reason := volumes.why_cannot_retain(volume, can_discard=False):
         raise failed_precondition(reason)
     if (user := limited_user(tx, tx.caller)) is not None:
-        retained.check_retained_quota(tx, user, can_discard=False)
+        volumes.check_retained_quota(tx, user, can_discard=False)
     known = {copy.node_id for copy in volume.ledger.retained if copy.id == copy_id}
     template = RetainedCopy(
         id=copy_id,
@@ -401,7 +401,7 @@ def _expect_retained(tx: Transaction, mount: Mount, nodes: Sequence[NodeId], cop
         retained_at_ns=tx.now_ns,
         restriction=restriction_of_volume(tx, volume),
     )
-    template = retained.set_expiry(template, tx.now_ns, expires=True)
+    template = volumes.set_expiry(template, tx.now_ns, expires=True)
     copies = (replace(template, node_id=node_id) for node_id in nodes if node_id not in known)
     tx.update(ledger.set_retained(volume, (*volume.ledger.retained, *copies)))
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import logging
 import os
+import socket
+import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from skep.domain.base import Pairs, TaskId, replace
@@ -32,7 +36,6 @@ from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.template_values import build_template_values
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.devices import DeviceScanner
-from skep.worker.engine.docker.adapters.dns_defaults import read_dns_defaults
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.populate import Populator
@@ -58,6 +61,7 @@ from skep.worker.engine.docker.core.create import (
     build_record,
     create_body,
 )
+from skep.worker.engine.docker.core.daemonfile import DnsDefaults, find_flag, parse_dns_defaults
 from skep.worker.engine.docker.core.devices import DeviceSettings, read_support
 from skep.worker.engine.docker.core.errors import (
     ApiError,
@@ -81,6 +85,12 @@ from skep.worker.engine.network import KERNEL, ImageNeeds
 from skep.worker.engine.protocol import NodeFacts, Report
 
 log = logging.getLogger(__name__)
+
+_CREDENTIALS = struct.Struct("3i")
+_DAEMON_FILE = "/etc/docker/daemon.json"
+# With socket activation, the socket's peer is systemd.
+_PID_FILE = Path("/var/run/docker.pid")
+_CONNECT_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -110,7 +120,7 @@ class Preparer:
         if run.container.network_mode:
             return AttachResponse()
         network = self.config.network
-        defaults = await self.work.in_thread(read_dns_defaults, self.api.url)
+        defaults = await self.work.in_thread(_read_dns_defaults, self.api.url)
         network.engine_resolvers = defaults.servers
         attached = await network.attach(assignment)
         if task.attachments and network.plane != KERNEL:
@@ -169,7 +179,7 @@ class Preparer:
         await self.wait_for_creation(task_id)
         mounts = await self._write_files(assignment, run, files, image)
         if attached.namespace and not run.container.dns_options:
-            defaults = await self.work.in_thread(read_dns_defaults, self.api.url)
+            defaults = await self.work.in_thread(_read_dns_defaults, self.api.url)
             run = replace(run, container=replace(run.container, dns_options=defaults.options))
         creation = ContainerInputs(
             assignment,
@@ -389,3 +399,34 @@ def _find_needs(run: RunSpec, image: ImageInfo) -> ImageNeeds:
         has_health_check=bool(run.ready_check or merge_health_checks(run.health, image.health)),
         serves_dns=any(port.partition("/")[0] == "53" for port in image.exposed),
     )
+
+
+def _read_dns_defaults(url: str) -> DnsDefaults:
+    """Return the DNS settings from the flags and configuration file of the engine at `url`.
+
+    This call blocks. The result is empty if the engine is remote or is not dockerd. If its process
+    is not visible, only the default configuration file is read.
+    """
+    if not url.startswith("unix://"):
+        return DnsDefaults()
+    arguments: list[str] = []
+    with contextlib.suppress(OSError, ValueError):
+        pid = _find_peer(url.removeprefix("unix://"))
+        peer = Path(f"/proc/{int(_PID_FILE.read_text()) if pid == 1 else pid}")
+        arguments = (peer / "cmdline").read_text(errors="replace").split("\0")
+        if "dockerd" not in arguments[0]:
+            return DnsDefaults()
+    path = next(iter(find_flag(arguments, "--config-file")), _DAEMON_FILE)
+    try:
+        text = Path("/", path).read_text()
+    except (OSError, ValueError):
+        text = ""
+    return parse_dns_defaults(arguments, text)
+
+
+def _find_peer(path: str) -> int:
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(_CONNECT_TIMEOUT_S)
+        connection.connect(path)
+        raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(raw)[0])

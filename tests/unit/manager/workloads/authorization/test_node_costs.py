@@ -44,7 +44,7 @@ from skep.manager.operations.restores.core.steps import find_job
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.workloads.images.core.registry import store_image
-from skep.manager.workloads.resources.core.retained import check_retained_quota
+from skep.manager.workloads.resources.core.volumes import check_retained_quota
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from tests.support.ledger import build_ledger
 from tests.unit.manager.api.control.deployers import spec

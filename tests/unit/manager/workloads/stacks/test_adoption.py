@@ -24,8 +24,7 @@ from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.api.control.core.services import create_service, update_service
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.restores.core.recovery import recover_volume
-from skep.manager.workloads.resources.core.retained import remove_retained_copy
-from skep.manager.workloads.resources.core.volumes import remove_volume
+from skep.manager.workloads.resources.core.volumes import remove_retained_copy, remove_volume
 from skep.manager.workloads.stacks.core import previews
 from tests.unit.manager.workloads.stacks.existing_volumes import NODES, Cluster, on, service, stack
 
