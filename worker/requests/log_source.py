@@ -3,8 +3,8 @@
 An engine removes a task only after the store has a copy. A chunk from the engine is therefore
 intact if the store has no copy after it was read. Otherwise, the reader continues in the store.
 
-Their own positions differ, but they have the same lines in the same order. A cursor therefore
-identifies the last line that was sent, and a reader of the retained log skips up to that line.
+Positions differ between the two, but both have the same lines in the same order. A cursor
+therefore identifies the last line that was sent, and a reader of the retained log skips up to it.
 """
 
 from __future__ import annotations

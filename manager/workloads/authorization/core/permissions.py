@@ -92,7 +92,7 @@ def check_writes(tx: Transaction, user: User) -> None:
             check_deleted_copies(user, before, after if isinstance(after, Volume) else None)
         if after is None:
             continue
-        # A run uses only what its service already uses; see `oneoffs`.
+        # A run uses only what its service already uses; see `writes`.
         if isinstance(after, Service) and after.one_off is None:
             check_service(tx, user, before, after, owners)
             continue
