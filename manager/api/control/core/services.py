@@ -108,8 +108,7 @@ def create_service(
         spec = groups.with_group_count(tx, joining, unspecified=1)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
-    # A new service has no data to replace, so the data of a removed namesake is only a warning.
-    change = StorageChange(stack=stack, specs={"spec": spec}, survey=survey, is_confirmed=True)
+    change = StorageChange(stack=stack, specs={"spec": spec}, survey=survey, is_creation=True)
     storage = plan_storage(tx, change)
     with apply_storage(tx, storage, new_id):
         stack_id, release = (

@@ -7,7 +7,7 @@ them that a name is in use.
 from __future__ import annotations
 
 from skep.domain.options.service import SERVICE
-from skep.errors import CallError, Code, Rejected, Retryable, relabel_field
+from skep.errors import NEW_STORAGE_ADVICE, CallError, Code, Rejected, Retryable, relabel_field
 
 OUT_OF_SEQUENCE = "update out of sequence"
 """The text that clients match to detect that an object changed since they read it."""
@@ -66,6 +66,7 @@ def error_status(error: CallError | Rejected | Retryable) -> tuple[int, str]:
     """Return the HTTP status and message for an error, using Docker's field names."""
     if isinstance(error, CallError):
         message = _translate_field(error.message, error.details.get("field", ""))
+        message = message.replace(NEW_STORAGE_ADVICE, "; for x-members, use the skep CLI")
         if error.code is Code.ABORTED and not isinstance(error, OutOfSequence):
             message = f"{OUT_OF_SEQUENCE}: {message}"
         return _STATUSES[error.code], message

@@ -40,6 +40,7 @@ from skep.domain.storage import (
 )
 from skep.errors import NEW_STORAGE, NEW_STORAGE_ADVICE, CallError, Code
 from skep.explain.text import join_names
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -76,8 +77,10 @@ class StorageChange:
     specs: Mapping[str, ServiceSpec]
     """The specs, by their field path in the request."""
     survey: PathSurvey
-    is_confirmed: bool
+    is_confirmed: bool = False
     """Whether the user has accepted `StoragePlan.confirmations`."""
+    is_creation: bool = False
+    """A request that creates one service cannot confirm, so only the data of members stops it."""
     removed: Collection[str] = ()
     """The services that leave the stack, including those that are down."""
     shipping: Sequence[ServiceSpec] = ()
@@ -134,8 +137,10 @@ def plan_storage(tx: Transaction, change: StorageChange) -> StoragePlan:
     mounts = (item for spec in specs for item in comparer.compare(previous.get(spec.name), spec))
     plan = StoragePlan(change, [], [])
     for item in sorted(mounts, key=lambda item: not item.is_needed)[:_NOTICES_LIMIT]:
+        of_members = any(item.spec.has_members or _had_members(row) for row in item.volumes)
+        is_guarded = item.is_needed and (of_members or not change.is_creation)
         # A preview's data is deleted with it.
-        if item.is_needed and (stack is None or stack.expires_at_ns is None):
+        if is_guarded and (stack is None or stack.expires_at_ns is None):
             plan.confirmations.append(item.describe(tx))
         else:
             plan.warnings.append(f"warning: {item.describe(tx)}")
@@ -161,14 +166,16 @@ def apply_storage(tx: Transaction, plan: StoragePlan, new_id: NewId) -> Iterator
         tx, plan, {name: row.spec if row else None for name, row in rows.items()}, new_id
     )
     if plan.confirmations and not (change.is_confirmed or change.is_dry_run):
-        require_confirmation(tx, plan.confirmations)
+        require_confirmation(tx, plan)
 
 
-def require_confirmation(tx: Transaction, texts: Sequence[str]) -> None:
-    """Raise the CallError that asks the user to confirm these effects."""
+def require_confirmation(tx: Transaction, plan: StoragePlan) -> None:
+    """Raise the CallError that asks the user to confirm the effects of a plan."""
     adoption.authorize(tx)
-    if len(texts) > _ERROR_NOTICES_LIMIT:
+    if len(texts := plan.confirmations) > _ERROR_NOTICES_LIMIT:
         texts = [*texts[:_ERROR_NOTICES_LIMIT], "more mounts are affected"]
+    if plan.change.is_creation:
+        raise failed_precondition(f"{'; '.join(texts)}; if this is intended, remove those volumes")
     message = "; ".join(texts) + NEW_STORAGE_ADVICE
     raise CallError(Code.FAILED_PRECONDITION, message, {NEW_STORAGE: "unconfirmed"})
 
@@ -356,15 +363,12 @@ class _MountComparer:
     def _list_namesakes(self, spec: ServiceSpec) -> Iterator[Volume]:
         """Yield the unmounted data that a spec's volumes had with or without `x-members`."""
         for key in sorted(_list_volume_keys(spec)):
-            row = self._tx.base.named(Volume, key if spec.has_members else f"{key}-1")
-            if row is None or not (row.ledger.current or row.driver == SHARED):
-                continue
-            had_members = row.last_writer is not None and row.last_writer.has_members
-            mounted = (item.name for other in self._specs for item in storage_of(other))
-            if (spec.has_members or had_members) and not any(
-                may_be_named(name, row.name) for name in mounted
-            ):
-                yield row
+            split = (r for r in self._of_members if may_be_named(key + _MEMBER_SUFFIX, r.name))
+            for row in [self._tx.base.named(Volume, key)] if spec.has_members else split:
+                if row is not None and (row.ledger.current or row.driver == SHARED):
+                    mounted = (item.name for other in self._specs for item in storage_of(other))
+                    if not any(may_be_named(name, row.name) for name in mounted):
+                        yield row
 
     def _index_mounts(self, spec: ServiceSpec) -> dict[str, list[Storage]]:
         """Map each target to its storage: none, one, or a volume and the host path behind it."""
@@ -402,6 +406,11 @@ class _MountComparer:
         return storage.name in self._writable and not any(map(storage.overlaps, storage_of(spec)))
 
     @cached_property
+    def _of_members(self) -> list[Volume]:
+        """The volumes of removed members."""
+        return list(filter(_had_members, self._tx.base.all(Volume)))
+
+    @cached_property
     def _writable(self) -> set[str]:
         """The storage that the long-running services of the change write to."""
         specs = (spec for spec in self._specs if not spec.mode.is_job)
@@ -418,6 +427,10 @@ class _MountComparer:
             for name in names:
                 written.setdefault(name, []).append(row)
         return written
+
+
+def _had_members(volume: Volume) -> bool:
+    return volume.last_writer is not None and volume.last_writer.has_members
 
 
 def _list_nodes(view: View, volume: Volume) -> Iterator[str]:

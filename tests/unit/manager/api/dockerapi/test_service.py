@@ -300,6 +300,7 @@ def test_new_storage_only_gets_a_warning_except_for_members() -> None:
             "POST", "/services/db/update", mounting("new"), version=version
         )
         assert "stays in volume old" in error["message"]
+        assert error["message"].endswith("use the skep CLI")
 
     with_harness(body)
 

@@ -333,7 +333,7 @@ def test_rollback_does_not_return_to_an_empty_volume(world: World) -> None:
         rollback_service(world.tx, RollbackServiceRequest(request_id="r", ref="shop_db"))
 
 
-def test_service_update_is_guarded_and_creation_warns(world: World) -> None:
+def test_service_api_and_docker_api_are_guarded(world: World) -> None:
     world.run_members()
     (plain,) = parse(THREE).services
     spec = service_from_docker(service_to_docker(plain), world.db.spec)
@@ -346,8 +346,27 @@ def test_service_update_is_guarded_and_creation_warns(world: World) -> None:
     world.remove_stack()
     plain = with_value(plain, "task.networks", ())
     create = CreateServiceRequest(request_id="r", spec=plain, stack="shop")
-    notes = create_service(world.tx, create, world.new_id).notes
-    assert "left in volume shop_data-1" in " ".join(notes)
+    with pytest.raises(CallError, match=r"left in volume shop_data-1.*remove those volumes"):
+        create_service(Transaction(world.tx, 0), create, world.new_id)
+    for slot in (1, 2, 3):
+        remove_volume(world.tx, RemoveRequest(request_id="r", ref=f"shop_data-{slot}"))
+    create_service(Transaction(world.tx, 0), create, world.new_id)
+
+
+def test_created_members_do_not_leave_data_behind(world: World) -> None:
+    world.deploy(parse())
+    world.write("shop_data", 1)
+    world.remove_stack()
+    spec = with_value(parse(MEMBERS).services[0], "task.networks", ())
+    with pytest.raises(CallError, match="left in volume shop_data on n1"):
+        create_service(world.tx, CreateServiceRequest(request_id="r", spec=spec), world.new_id)
+
+
+def test_renamed_members_are_guarded_without_their_first_volume(world: World) -> None:
+    world.run_members()
+    world.remove_stack()
+    remove_volume(world.tx, RemoveRequest(request_id="r", ref="shop_data-1"))
+    assert "left in volume shop_data-2" in world.reject(parse(name="pg"))
 
 
 def test_members_cannot_change_their_engine(world: World) -> None:
