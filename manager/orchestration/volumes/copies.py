@@ -198,7 +198,7 @@ def unusable_reason(volume: Volume) -> str:
     return locked_reason(volume) or incomplete_reason(volume, volume.ledger.partial_nodes[0])
 
 
-def incomplete_reason(volume: Volume, node_id: NodeId) -> str:
+def incomplete_reason(volume: Volume, node_id: NodeId | None) -> str:
     """Return why a volume's files may be incomplete on a node, or "" if they are complete."""
     for copy in volume.ledger.partial:
         if copy.node_id == node_id or not volume.is_per_node:

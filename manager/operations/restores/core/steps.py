@@ -47,6 +47,7 @@ from skep.manager.operations.restores.core.admission import (
     is_node_down,
 )
 from skep.manager.orchestration import ledger
+from skep.manager.orchestration.volumes.copies import incomplete_reason
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.data import restriction_of_volume
 from skep.manager.workloads.resources.core import holds
@@ -616,7 +617,8 @@ def _describe_data(step: Step[Restore]) -> str:
         return ""
     if restore.is_swapped and restore.discards_previous:
         return f"--no-retain gave up the previous data of {part.volume}, so restore it again"
-    text = f"{part.volume} has its previous data"
+    is_partial = part.was_partial or incomplete_reason(volume, restore.node_id)
+    text = f"{part.volume} {'is still incomplete' if is_partial else 'has its previous data'}"
     if copy := next((copy for copy in volume.ledger.retained if copy.id == step.id), None):
         advice = advise_use(part.volume, copy, "")
         text += f"; the restored data is retained with what was written to it; {advice}"
