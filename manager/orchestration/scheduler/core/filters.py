@@ -92,7 +92,7 @@ def affinity_filter(subject: str) -> Filter:
 
 def storage_filter(pins: Iterable[str]) -> Filter:
     """Return the filter that stands for a restriction to other nodes, with its reasons."""
-    reason = ", and ".join(pins) or "the task is bound to another node"
+    reason = ", and ".join(dict.fromkeys(pins)) or "the task is bound to another node"
     return Filter("pins", lambda load, requirements: False, lambda count: reason)
 
 
@@ -407,4 +407,5 @@ class Rejections:
         """
         ranked = sorted(self._counts.items(), key=lambda item: (-item[1], item[0]))
         reasons = [*pins, *(self._filters[key].explain(count) for key, count in ranked), *notes]
-        return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+        text = "; ".join(dict.fromkeys(reasons))
+        return f"no suitable node ({text})" if text else "no suitable node"

@@ -164,7 +164,8 @@ def test_a_slot_waits_for_the_node_of_its_volume_and_reports_it(
 ) -> None:
     nodes = [NODES[0], replace(NODES[1], **changes), NODES[2]]
     data = placed_at("data", ("web", 1, "n2"))
-    result = SchedulerPass(*nodes, web(volume_mount()), data, waiting("a"))
+    mounts = volume_mount(), replace(volume_mount(), target="/again")
+    result = SchedulerPass(*nodes, web(*mounts), data, waiting("a"))
     reason = f"no suitable node (volume data of this slot is on node n2; {detail})"
     assert result.placements == {"a": reason}
 
