@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
-from collections.abc import Iterator
 from datetime import datetime
-from pathlib import Path
-from typing import BinaryIO
 
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import ClusterExportOptions
 from skep.cli.terminal import output, passphrase
+from skep.cli.terminal.streams import STDIO, open_atomic
 from skep.client import Cluster
 from skep.client.backupfile import read_backup
 from skep.domain.base import SECOND_NS
@@ -24,9 +21,7 @@ from skep.explain.text import pluralize
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.snapshot import Loader
 from skep.manager.database.store.core.tables import TABLES
-from skep.runtime.diskwork import sync_directory
 
-STDOUT = "-"
 # An election can interrupt a backup, but repeated elections indicate a problem.
 ATTEMPTS = 3
 # Internal tables that are not shown to users.
@@ -38,7 +33,7 @@ def create(options: ClusterExportOptions) -> None:
     if options.unencrypted and options.key_file is not None:
         raise Failure("--key-file and --unencrypted cannot be used together", Exit.USAGE)
     secret = "" if options.unencrypted else _new_passphrase(options.key_file)
-    if options.file != STDOUT and os.path.lexists(options.file) and not options.overwrite:
+    if options.file != STDIO and os.path.lexists(options.file) and not options.overwrite:
         raise Failure(
             f"{options.file} already exists; choose another file or use --overwrite", Exit.REFUSED
         )
@@ -52,7 +47,7 @@ def create(options: ClusterExportOptions) -> None:
                 return
             except client.Unavailable:
                 # Data that was already written to stdout cannot be rewritten.
-                if attempt == ATTEMPTS or options.file == STDOUT:
+                if attempt == ATTEMPTS or options.file == STDIO:
                     raise
 
     session.run(options, script)
@@ -68,27 +63,6 @@ def _new_passphrase(path: str | None) -> str:
             Exit.USAGE,
         )
     return passphrase.read_new(path)
-
-
-@contextlib.contextmanager
-def open_atomic(path: str) -> Iterator[BinaryIO]:
-    """Open a file with mode 0600 that is moved into place only once complete. Raises OSError."""
-    if path == STDOUT:
-        yield sys.stdout.buffer
-        return
-    target = Path(path)
-    temporary = target.with_name(f".{target.name}.{os.getpid()}.new")
-    # The directory may be writable by other users, as /tmp is, so never reuse an existing file.
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        with open(fd, "wb") as file:
-            yield file
-            file.flush()
-            os.fsync(fd)
-        temporary.replace(target)
-    finally:
-        temporary.unlink(missing_ok=True)
-    sync_directory(target.parent)
 
 
 def verify(path: str, key_file: str | None) -> None:

@@ -7,11 +7,11 @@ import os
 import sys
 from datetime import UTC, datetime
 
-from skep.cli.commands.cluster_backup import STDOUT, open_atomic
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.support import SupportBundleOptions
 from skep.cli.terminal import output
+from skep.cli.terminal.streams import STDIO, open_atomic
 from skep.errors import OperationError
 from skep.explain.text import pluralize
 from skep.support.bundle import Bundle
@@ -21,16 +21,16 @@ def create(options: SupportBundleOptions) -> None:
     """Write a support bundle, and report what it does not contain."""
     now = datetime.now(UTC)
     path = options.output or f"skep-support-{now:%Y%m%d-%H%M%S}.tar.gz"
-    if path == STDOUT and sys.stdout.isatty():
+    if path == STDIO and sys.stdout.isatty():
         raise Failure("cannot write an archive to a terminal; redirect the output", Exit.USAGE)
-    if path != STDOUT and os.path.lexists(path):
+    if path != STDIO and os.path.lexists(path):
         raise Failure(f"{path} already exists; choose another file", Exit.REFUSED)
     with open_atomic(path) as file:
         bundle = _collect(options)
         bundle.write(file, now)
     for problem in bundle.missing:
         output.warn(f"not collected: {problem}")
-    if path != STDOUT:
+    if path != STDIO:
         state, logs = pluralize(len(bundle.state), "state file"), pluralize(len(bundle.logs), "log")
         print(f"wrote {path} ({state}, {logs})")
     output.note("skep: note: names and addresses are not redacted; review them before sharing")

@@ -11,7 +11,6 @@ from typing import Any, BinaryIO
 
 from skep import client
 from skep.cli.cluster import deletion, operation_wait, session
-from skep.cli.commands.cluster_backup import open_atomic
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import (
     VolumeCreateOptions,
@@ -22,7 +21,7 @@ from skep.cli.parser.storage import (
     VolumeRemoveOptions,
 )
 from skep.cli.terminal import output
-from skep.cli.terminal.streams import read_chunks
+from skep.cli.terminal.streams import STDIO, open_atomic, read_chunks
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.client.storage import measure_copies
@@ -44,7 +43,6 @@ SHARED_TRUST = (
     "nodes that run an unconfined GlusterFS; see docs/guides/volumes.md"
 )
 
-STDIO = "-"
 READ_BYTES = 256 * 1024
 
 

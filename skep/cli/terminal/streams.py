@@ -1,4 +1,4 @@
-"""Connects the standard streams of this process to those of a remote command."""
+"""Connects files and the standard streams of this process to remote streams."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ import sys
 import termios
 import tty
 from collections.abc import AsyncIterator, Iterator
-from typing import Protocol
+from pathlib import Path
+from typing import BinaryIO, Protocol
 
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 from skep.domain.messages.logs import LogStream
+from skep.runtime.diskwork import sync_directory
 
 INPUT_BYTES = 65536
+STDIO = "-"
 
 
 class RemoteCommand(Protocol):
@@ -70,6 +73,27 @@ async def read_chunks(fd: int, size_bytes: int) -> AsyncIterator[bytes]:
         if not (data := os.read(fd, size_bytes)):
             return
         yield data
+
+
+@contextlib.contextmanager
+def open_atomic(path: str) -> Iterator[BinaryIO]:
+    """Open a file with mode 0600 that is moved into place only once complete. Raises OSError."""
+    if path == STDIO:
+        yield sys.stdout.buffer
+        return
+    target = Path(path)
+    temporary = target.with_name(f".{target.name}.{os.getpid()}.new")
+    # The directory may be writable by other users, as /tmp is, so never reuse an existing file.
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    try:
+        with open(fd, "wb") as file:
+            yield file
+            file.flush()
+            os.fsync(fd)
+        temporary.replace(target)
+    finally:
+        temporary.unlink(missing_ok=True)
+    sync_directory(target.parent)
 
 
 async def _send(command: RemoteCommand) -> None:

@@ -299,10 +299,11 @@ def test_broken_pipe_is_not_an_error() -> None:
 
 
 @pytest.mark.slow
-def test_reading_commands_do_not_import_the_checks_of_specs() -> None:
+def test_reading_commands_do_not_import_checks_or_the_manager() -> None:
     script = (
-        "import sys, skep.cli.commands.service; "
-        "print([m for m in ('skep.domain.checks', 'skep.domain.undo') if m in sys.modules])"
+        "import sys, skep.cli.commands.service, skep.cli.commands.volume; "
+        "slow = 'skep.domain.checks', 'skep.domain.undo', 'skep.manager'; "
+        "print([m for m in slow if m in sys.modules])"
     )
     result = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60
