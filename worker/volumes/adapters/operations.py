@@ -244,7 +244,7 @@ class VolumeOperations:
             await self.remove_retained(removed)
             return
         directory = await docker.volumes.locate(removed.name)
-        if directory and await self._work.in_thread(has_workspace, Path(directory)):
+        if directory != "" and await self._work.in_thread(has_workspace, Path(directory)):
             # The engine would delete the workspace with the volume.
             await self._work.in_thread(delete_files, Path(directory), True)
         else:
