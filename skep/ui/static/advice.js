@@ -1,4 +1,4 @@
-// Diagnostic findings and their remedies. See skep/ui/remedies.py.
+// Diagnostic findings and their remedies. See skep/ui/details.py.
 
 import { el } from "./dom.js";
 import { button } from "./forms.js";
