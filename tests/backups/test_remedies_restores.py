@@ -105,7 +105,8 @@ def test_interrupted_restores(make_cluster: MakeCluster, tmp_path: Path) -> None
     cluster.start("w1")
     eventually(lambda: all(row.is_terminal for row in tasks.list(node="w1", all=True)), WITHIN_S)
 
-    stack.follow(stack.why("accepted", "was interrupted"), "volume recover")
+    # The accepted files never pass the health check, which the command would wait for.
+    stack.follow(stack.why("accepted", "was interrupted"), "volume recover", "--detach")
     assert read_files(stack, "cut_accepted") == {"file": "slow"}
     output = stack.follow(stack.why("imported", "was interrupted"), "volume import", FILE=archive)
     assert stack.read("imported") == "exported"
