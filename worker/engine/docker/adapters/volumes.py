@@ -51,7 +51,6 @@ from skep.worker.engine.docker.core.records import (
     record_from_listing,
 )
 from skep.worker.storage.adapters.directories import delete, read_mounts
-from skep.worker.storage.adapters.storage import PINS
 from skep.worker.storage.core.copies import ForeignMount, FoundCopy
 
 COPY_LABEL = "io.skep.copy"
@@ -236,9 +235,9 @@ class DockerVolumes:
         task_names, unmanaged_ids = {}, set()
         for listed in listing:
             labels = listed.get("Labels") or {}
-            if NODE_LABEL not in labels and _has_relative_mount(listed):
+            if NODE_LABEL not in labels:
                 unmanaged_ids.add(listed["Id"])
-            elif NODE_LABEL not in labels or is_helper(listed):
+            elif is_helper(listed):
                 unknown.discard(listed["Id"])
             elif labels[NODE_LABEL] != self._node_id:
                 name = labels.get("com.docker.swarm.task.name", "")
@@ -253,6 +252,8 @@ class DockerVolumes:
             )
             for id_, pid in ((id_, containers[id_][0]) for id_ in sorted(unknown))
             for path, is_writable in await self._work.in_thread(processes.list_mounts, pid)
+            # Podman does not list the bind mounts that a container gets from `--volumes-from`.
+            if id_ not in unmanaged_ids or f"/{_PROTECTED}/" in path
         ]
 
     async def create(self, mount: Mount) -> None:
@@ -285,13 +286,6 @@ class DockerVolumes:
             for mount in container.get("Mounts") or ()
             if isinstance(mount, dict)
         ]
-
-
-def _has_relative_mount(listed: Mapping[str, Any]) -> bool:
-    """Return whether a container has a task's bind mount of a volume, as with `--volumes-from`."""
-    mounts = (mount for mount in listed.get("Mounts") or () if isinstance(mount, dict))
-    sources = (mount.get("Source") or "" for mount in mounts)
-    return any(f"/{_PROTECTED}/" in path or path.startswith(f"{PINS}/") for path in sources)
 
 
 def _is_named(volume: Mapping[str, Any]) -> bool:
