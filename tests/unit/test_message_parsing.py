@@ -39,6 +39,7 @@ THIRD_PARTY = {
 """The functions that classify the messages of another program."""
 
 WORDING_ONLY = {
+    "manager/api/dockerapi/core/errors.py:error_status",
     "manager/controllers/git/api.py:_recall_rejection",
     "manager/controllers/git/core/attempts.py:classify_error",
     "manager/controllers/git/core/stack_files.py:read_stack",
