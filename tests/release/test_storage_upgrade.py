@@ -17,11 +17,11 @@ import pytest
 from skep import __version__
 from skep.domain.project import volume_name
 from tests.compose.cluster import Cluster, Project, install, shell
-from tests.support import baseline
+from tests.support import baseline, forked, storing
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.s3 import S3Server, s3_server
-from tests.support.servers import DEADLINE_S, DockerMachine, create_machines
+from tests.support.servers import DEADLINE_S, PACKAGES, DockerMachine, create_machines
 
 FAILED, USAGE, REFUSED = 1, 2, 5
 VOLUMES = "/var/lib/docker/volumes"
@@ -31,6 +31,7 @@ UPLOADS = volume_name("blog", "uploads")
 # Each of these directories is a mount with a file named "state".
 MOUNTS = {
     "shop_app": ("/named", "/anonymous", "/shared", "/data"),
+    "shop_dumped": ("/dumped",),
     "shop_host": ("/bind", "/device"),
     "shop_late": ("/late",),
     "service/process": ("/srv/process",),
@@ -58,11 +59,14 @@ SHOP = {
         "app": describe(
             "n2", "named:/named", "/anonymous", "shared:/shared", "./data:/data", "./conf:/conf:ro"
         ),
+        "dumped": describe("n2", "dumped:/dumped")
+        | {"x-backup": {"dump": "cat /dumped/state", "restore": "cat >/dumped/loaded"}},
         "host": describe("n2", "/srv/bind:/bind", "device:/device"),
         "late": describe("n3", "./late:/late"),
     },
     "volumes": {
         "named": {},
+        "dumped": {},
         "shared": {"driver": "shared"},
         "device": {"driver_opts": {"type": "none", "o": "bind", "device": "/srv/pg"}},
     },
@@ -121,8 +125,8 @@ class Site:
 
     def check(self, text: str, *services: str) -> None:
         for service in services:
-            found = shell(self.shop, service, "; ".join(f"cat {m}/state" for m in MOUNTS[service]))
-            assert found.split() == [text] * len(MOUNTS[service]), service
+            output = shell(self.shop, service, "; ".join(f"cat {m}/state" for m in MOUNTS[service]))
+            assert output.split() == [text] * len(MOUNTS[service]), service
 
     def restore_retained(self, name: str) -> None:
         [[copy]] = [v["retained"] for v in self.shop.rows("volume", "ls") if v["name"] == name]
@@ -274,6 +278,8 @@ def restore_volumes(site: Site) -> None:
     site.restore_retained("shop_named")
     shop.skep("backup", "restore", "shop:./data", "--yes")
     assert shell(shop, "app", "cat /named/state /data/state") == "retained\nsaved\n"
+    shop.skep("backup", "restore", "shop_dumped", "--yes")
+    assert shell(shop, "dumped", "cat /dumped/loaded") == "saved\n"
 
 
 def delete_with_previous_cli(site: Site) -> None:
@@ -323,3 +329,47 @@ def test_upgrade_keeps_data_and_backups(site: Site) -> None:
     restore_volumes(site)
     delete_with_previous_cli(site)
     restore_cluster(site)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(bool(storing.unavailable_reason()), reason=storing.unavailable_reason())
+def test_upgrade_keeps_built_in_shared_storage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(forked.UNWANTED, "1")  # A fork would have the current release's code.
+    previous, version = tmp_path / "previous", baseline.get_previous()
+    baseline.check_out(baseline.list_baselines()[version], previous)
+    with storing.storage_machines(tmp_path, 1) as (node,):
+
+        def wait_for(text: str, *command: str) -> None:
+            eventually(lambda: text in node.run(*command).stdout, storing.READY_S, text)
+
+        for name in PACKAGES:
+            node.execute("mount", "--bind", f"{previous}/{name}", f"{ROOT}/{name}")
+        node.init()
+        node.start("manager", "agent")
+        wait_for(f'"{version}"', "node", "inspect", node.name)
+        eventually(lambda: not node.run("cluster", "update", "--storage").returncode, DEADLINE_S)
+        storing.wait_stored(node, node.name, is_whole=False)
+        node.skep(
+            *("service", "create", "--name", "app", "--engine", "process"),
+            *("--mount", "source=files,target=/srv/files,volume-driver=shared"),
+            *("--", "sh", "-c", "echo start >>/srv/files/log; exec sleep 86400"),
+            within_s=storing.READY_S,
+        )
+        brick, read = node.find_pid("glusterfsd"), ("exec", "app", "--", "cat", "/srv/files/log")
+
+        for process in node.processes.values():
+            process.terminate()
+            process.wait(DEADLINE_S)
+        node.execute("umount", "--lazy", *(f"{ROOT}/{name}" for name in PACKAGES))
+        node.start("manager", "agent")
+        wait_for(f'"{__version__}"', "node", "inspect", node.name)
+        wait_for("start", *read)
+        node.skep("exec", "app", "--", "sh", "-c", "echo upgraded >>/srv/files/log")
+        assert node.skep(*read) == "start\nupgraded\n"
+        assert node.find_pid("glusterfsd") == brick
+
+        node.kill()
+        node.start("manager", "agent")
+        wait_for("start\nupgraded\nstart\n", *read)

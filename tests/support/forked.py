@@ -222,15 +222,20 @@ def is_enabled() -> bool:
     return UNWANTED not in os.environ
 
 
-def start(command: Sequence[str], output: IO[bytes]) -> Program | subprocess.Popen[bytes]:
-    """Start `python -m MODULE ...` in the repository root, without stdin.
+def start(
+    command: Sequence[str],
+    output: IO[bytes],
+    environ: Mapping[str, str] = os.environ,
+    directory: Path = ROOT,
+) -> Program | subprocess.Popen[bytes]:
+    """Start `python -m MODULE ...` without stdin.
 
     The command is forked, unless it has a prefix other than nsenter.
     """
     if is_enabled() and command[0] in (sys.executable, "nsenter"):
-        return Program(command, os.environ, ROOT, output)
+        return Program(command, environ, directory, output)
     return subprocess.Popen(
-        command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output
+        command, env=environ, cwd=directory, stdin=subprocess.DEVNULL, stdout=output, stderr=output
     )
 
 

@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from skep.discovery.local import core, home, procs
+from tests.support import forked
 from tests.support.commands import Commands
-from tests.support.forked import Program
 from tests.support.local_cluster import eventually
 
 MODULES = {
@@ -39,7 +39,7 @@ class DirectoryMachine(Commands):
         self.name, self.address, self.root = name, address, root
         self.files = files or root
         self.files.mkdir(parents=True)
-        self.processes: dict[str, Program] = {}
+        self.processes: dict[str, forked.Program | subprocess.Popen[bytes]] = {}
         environ = {
             **os.environ,
             "SKEP_ROOT": str(self.root),
@@ -72,8 +72,8 @@ class DirectoryMachine(Commands):
             command = (*self._prefix, sys.executable, "-P", "-m", MODULES[program])
             config = f"{self.root}/etc/skep/{program}.json"
             with (self.files / f"{program}.log").open("ab") as log:
-                self.processes[program] = Program(
-                    (*command, "--config", config), self.environ, self.root, log
+                self.processes[program] = forked.start(
+                    (*command, "--config", config), log, self.environ, self.root
                 )
 
     def stop(self) -> None:

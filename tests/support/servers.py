@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 # Ten times what a boot or a command takes on an idle machine.
 DEADLINE_S = 300.0
-_PACKAGES = ("skep", "manager", "netproxy", "worker")
+PACKAGES = ("skep", "manager", "netproxy", "worker")
 _BOOT = """
 cd "$1"
 mkdir -p upper work root lib srv/home
@@ -107,13 +107,13 @@ class DockerMachine:
         It is mounted over the current one, because Skep's helper processes ignore $PYTHONPATH.
         """
         if self._is_on and self._source != ROOT:
-            self.execute("umount", "--lazy", *(f"{ROOT}/{name}" for name in _PACKAGES))
+            self.execute("umount", "--lazy", *(f"{ROOT}/{name}" for name in PACKAGES))
         self._source = source
         self._mount_source()
 
     def _mount_source(self) -> None:
         if self._is_on and self._source != ROOT:
-            for name in _PACKAGES:
+            for name in PACKAGES:
                 self.execute("mount", "--bind", f"{self._source}/{name}", f"{ROOT}/{name}")
 
     def stop_docker(self) -> None:
