@@ -2,22 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from unittest.mock import AsyncMock
-
-import pytest
 
 from skep.domain.messages.execution import VolumeAction, VolumeJob
 from skep.domain.principal import CLUSTER_PRINCIPAL
-from tests.unit.worker.volumes.inventory import TASK, Node, replace_directory, run
+from tests.unit.worker.volumes.inventory import TASK, Node, node, replace_directory, run
 
-
-@pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
-    node = Node(tmp_path)
-    yield node
-    node.disk.close()
+__all__ = ["node"]
 
 
 def test_identity_survives_a_crash_right_after_the_rename(node: Node) -> None:
