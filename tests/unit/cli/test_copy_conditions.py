@@ -508,6 +508,16 @@ def test_volumes_are_recovered_in_any_order_or_together(
     assert shop.read() == {"/data": SAVED, "/logs": EMPTY}
 
 
+def test_a_host_path_starts_empty_only_in_an_empty_directory(shell: Shell) -> None:
+    shop = enter(shell, "host path removed")
+    line = f"volume recover {PATH} --empty -y --node {shop.other}"
+    shop.agents[shop.other].write(PATH, OTHER)
+    assert "move them away" in fail(shell, line)
+    shop.agents[shop.other].write(PATH, EMPTY)
+    succeed(shell, line)
+    assert shop.read() == {"/data": EMPTY}
+
+
 def test_existing_files_must_join_the_other_volumes(shell: Shell) -> None:
     shop = Shop(shell, logs=True)
     shop.enter(move)
@@ -562,6 +572,12 @@ def test_choices_for_admins_are_labeled(shell: Shell, state: str) -> None:
     is_labeled = f"(admins only) with 'skep {line}'" in shell.out
     shop.run(line)
     assert is_labeled == ("only admins" in shell.err) == (state != "survived")
+
+
+def test_only_admins_accept_a_diverged_copy_after_its_stop(shell: Shell) -> None:
+    [line] = enter(shell, "diverged").list_printed("volume recover {name} --stop")
+    act_as_deployer(shell)
+    assert "only admins may decide" in fail(shell, line)
 
 
 def test_services_and_volumes_need_the_same_access(shell: Shell) -> None:

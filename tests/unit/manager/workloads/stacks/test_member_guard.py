@@ -362,6 +362,17 @@ def test_created_members_do_not_leave_data_behind(world: World) -> None:
         create_service(world.tx, CreateServiceRequest(request_id="r", spec=spec), world.new_id)
 
 
+def test_created_service_without_members_only_gets_a_warning(world: World) -> None:
+    world.deploy(parse())
+    world.write("shop_data", 1)
+    world.remove_stack()
+    spec = with_value(parse(volume="{name: other}").services[0], "task.networks", ())
+    created = create_service(
+        world.tx, CreateServiceRequest(request_id="r", spec=spec), world.new_id
+    )
+    assert "left in volume shop_data on n1" in " ".join(created.notes)
+
+
 def test_renamed_members_are_guarded_without_their_first_volume(world: World) -> None:
     world.run_members()
     world.remove_stack()
