@@ -114,6 +114,12 @@ def test_container_with_volumes_from_a_task_blocks_writers_and_jobs(
             )
 
         try:
+            # Like a monitoring agent, this container gets the node's mounts below a directory.
+            host = {"Binds": ["/run:/host/run"], "NetworkMode": "none"}
+            config = {"Image": task["Image"], "Cmd": ["sleep", "1000"], "HostConfig": host}
+            docker.call("POST", "/containers/create?name=monitor", config)
+            docker.call("POST", "/containers/monitor/start")
+            assert await find_blockers() == ("", "")
             for mode in ("ro", "rw"):
                 assert (await find_blockers())[0] == ""
                 host = {"VolumesFrom": [f"{task['Id']}:{mode}"], "NetworkMode": "none"}

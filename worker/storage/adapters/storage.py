@@ -30,7 +30,7 @@ from skep.worker.storage.core.entering import path_below
 
 _ADDRESS = "addr="
 
-_PINS = Path("/run/skep-volumes")
+PINS = Path("/run/skep-volumes")
 
 
 class MountDriver:
@@ -232,7 +232,7 @@ class _Pins:
 
     def __init__(self, local_dir: str) -> None:
         digest = hashlib.sha256(os.fsencode(os.path.realpath(local_dir))).hexdigest()
-        self._directory = _PINS / digest[:16]
+        self._directory = PINS / digest[:16]
         # Never held while accessing a file server, which could hang.
         self._lock = threading.Lock()
 
@@ -245,7 +245,7 @@ class _Pins:
         with self._lock:
             # Otherwise, local users could run binaries in the volumes with their owners'
             # permissions.
-            _PINS.mkdir(mode=0o700, exist_ok=True)
+            PINS.mkdir(mode=0o700, exist_ok=True)
             (volume / "tasks").mkdir(parents=True, exist_ok=True)
             (volume / "tasks" / task_id).touch()
         self.update(name, directory)

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from skep.domain.filesystems import parse_mounts
+from skep.domain.filesystems import KernelMount, parse_mounts
 from skep.runtime.pidfd import open_process
 from skep.worker.engine.adapters import kernelfiles, procfs
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -27,6 +27,7 @@ from skep.worker.engine.core.exits import EXIT_SIGNAL_BASE
 from skep.worker.engine.docker.adapters import cgroups
 from skep.worker.engine.docker.core import membership
 from skep.worker.engine.docker.core.records import ProcessIdentity
+from skep.worker.storage.adapters.storage import PINS
 
 # Since Linux 6.15, this ioctl returns the status of a reaped process in `struct pidfd_info`.
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3
@@ -111,11 +112,19 @@ def list_containers() -> dict[str, list[int]]:
     }
 
 
-def list_mounts(pid: int) -> list[tuple[str, bool]]:
-    """Return the node's paths that a process has mounted, and whether each is writable. Blocks."""
-    node_mounts, mounts = (
-        parse_mounts(kernelfiles.read(f"/proc/{name}/mountinfo") or "") for name in ("self", pid)
-    )
+def list_mounts(pid: int, ancestor: str) -> list[tuple[str, bool]]:
+    """Return the node's paths that a process has mounted, and whether each is writable. Blocks.
+
+    Unless `ancestor` is empty, only paths below a directory with that name are returned.
+    """
+    mounts = [
+        mount
+        for mount in _read_mounts(pid)
+        if not ancestor or f"/{ancestor}/" in mount.root
+        # A mount of / or /run, as in a monitoring agent, brings the pins of all tasks with it.
+        if f"/{PINS.name}/" not in mount.point
+    ]
+    node_mounts = _read_mounts("self") if mounts else []
     return [
         (path, mount.is_writable)
         for mount in mounts
@@ -191,6 +200,10 @@ def _has_exited(pidfd: int) -> bool:
 
 def _read_cgroups(process: int | str) -> str:
     return kernelfiles.read(f"/proc/{process}/cgroup") or ""
+
+
+def _read_mounts(process: int | str) -> list[KernelMount]:
+    return parse_mounts(kernelfiles.read(f"/proc/{process}/mountinfo") or "")
 
 
 def _identify(pid: int) -> ProcessIdentity | None:

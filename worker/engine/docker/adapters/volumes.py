@@ -251,9 +251,10 @@ class DockerVolumes:
                 container_id=id_ if id_ in unmanaged_ids else "",
             )
             for id_, pid in ((id_, containers[id_][0]) for id_ in sorted(unknown))
-            for path, is_writable in await self._work.in_thread(processes.list_mounts, pid)
             # Podman does not list the bind mounts that a container gets from `--volumes-from`.
-            if id_ not in unmanaged_ids or f"/{_PROTECTED}/" in path
+            for path, is_writable in await self._work.in_thread(
+                processes.list_mounts, pid, _PROTECTED if id_ in unmanaged_ids else ""
+            )
         ]
 
     async def create(self, mount: Mount) -> None:
