@@ -70,7 +70,6 @@ from skep.errors import CallError, Code, relabel_field
 
 # The magic numbers of gzip, Zstandard, xz and bzip2.
 _COMPRESSED = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY&SY")
-_TAR_MAGIC = slice(257, 262)
 
 
 class Configs(ResourceClient):
@@ -554,7 +553,7 @@ class Volumes(ResourceClient):
             NotFound: The volume or the node does not exist.
             FailedPrecondition: The volume is in use or is a bind mount, no suitable node is ready,
                 `node` is required, or no service can load the dump.
-            InvalidArgument: The file is compressed or, with `no_retain`, in an unknown format.
+            InvalidArgument: The file is compressed.
             OperationFailed: The file is invalid, or the import was interrupted or canceled.
         """
         request = VolumeRequest(
@@ -754,16 +753,11 @@ class _Transfer:
     async def upload(self, data: AsyncIterable[bytes] | Iterable[bytes]) -> Operation:
         """Send a file, and return the completed operation."""
         chunks, head = aiter(execution.as_async(data)), b""
-        # With these, the node may delete the volume's data before it reads the file.
-        may_delete = self.request.no_retain and self.request.size_bytes > 0
-        head_bytes = _TAR_MAGIC.stop if may_delete else len(dumpfile.HEADER)
-        while len(head) < head_bytes and (chunk := await anext(chunks, None)) is not None:
+        while len(head) < len(dumpfile.HEADER) and (chunk := await anext(chunks, None)) is not None:
             head += chunk
         if head.startswith(_COMPRESSED):
             raise InvalidArgument("the file is compressed; decompress it, or pipe it through zcat")
         request = replace(self.request, is_dump=head.startswith(dumpfile.HEADER))
-        if may_delete and not request.is_dump and head[_TAR_MAGIC] != b"ustar":
-            raise InvalidArgument("the file must be a POSIX or GNU tar archive, or an export")
         opened = await execution.open_volume_stream(self.caller, request)
         try:
             async with _closing(opened):

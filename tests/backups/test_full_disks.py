@@ -72,7 +72,8 @@ def restore(volume: Path, *, no_retain: bool = False, fails: bool = False, **fie
         workspace = helper.open_workspace(stack, request)
         if no_retain:
             fields["discard_previous"] = helper.must_discard(request, check, workspace)
-        chunks = [archive.getvalue()[: 515 if fails else None]]
+        data = archive.getvalue()[: 515 if fails else None]
+        chunks = [data[:100], data[100:600], data[600:]]
         helper.stage(*build(BackupAction.STAGE_ARCHIVE), workspace, chunks)
         workspace.swap("op")
         workspace.commit("op", retain=not no_retain)

@@ -122,6 +122,11 @@ def test_data_work_stops_at_the_reserve(cluster: LocalCluster, tmp_path: Path) -
             write_archive(shop.file, bytes(195 * MIB))
             assert "would not fit even" in shop.transfer("import", "--no-retain", code=5)
             assert (volume / "orders").read_bytes() == current
+            shop.file.write_bytes(b"SELECT 1;\n" * 12 * MIB)
+            error = shop.transfer("import", "--no-retain", code=5)
+            assert (volume / "orders").read_bytes() == current
+            assert "not a tar archive" in error
+            assert "has its previous data" in error
             write_archive(shop.file, imported)
             shop.transfer("import", "--no-retain")
         assert (volume / "orders").read_bytes() == imported

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -177,15 +176,3 @@ def test_waiver_that_fails_before_deleting_leaves_the_data_usable(
     nodes.failing["stage"] = Code.FAILED_PRECONDITION
     assert "has its previous data" in fail(shell, "backup restore shop_data -y --no-retain")
     shell.cluster.wait_until(lambda: is_running(shell, "shop_db"))
-
-
-@pytest.mark.slow
-def test_waiver_deletes_nothing_for_a_file_of_another_kind(
-    shell: Shell, nodes: Nodes, tmp_path: Path
-) -> None:
-    nodes.must_discard = True
-    succeed(shell, "service scale shop_db=0")
-    (file := tmp_path / "dump.sql").write_text("INSERT INTO orders VALUES (1);\n" * 100)
-    assert shell.skep(f"volume import shop_data {file} --no-retain") != 0
-    assert not nodes.jobs
-    assert "tar archive" in shell.err

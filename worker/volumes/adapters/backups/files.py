@@ -16,12 +16,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import posixpath
 import re
 import stat
 import struct
 import subprocess
+import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -291,6 +293,18 @@ def _open_parent(directory: str, path: str) -> Iterator[str]:
     parent, _, name = path.rpartition("/")
     with open_beneath(directory, parent) as opened:
         yield f"{opened}/{name}"
+
+
+def require_archive(chunks: Iterable[bytes]) -> Iterable[bytes]:
+    """Wait for an archive's first header, and return all chunks. Raises Rejected if it has none."""
+    rest, head = iter(chunks), b""
+    while len(head) < tarfile.BLOCKSIZE and (chunk := next(rest, None)) is not None:
+        head += chunk
+    try:
+        tarfile.TarInfo.frombuf(head[: tarfile.BLOCKSIZE], "utf-8", "replace")
+    except tarfile.HeaderError:
+        raise Rejected("the file is not a tar archive; import an archive or an export") from None
+    return itertools.chain((head,), rest)
 
 
 def extract_archive(chunks: Iterable[bytes], parent: str, guard: SpaceGuard) -> bool:

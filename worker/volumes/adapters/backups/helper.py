@@ -327,6 +327,8 @@ def _extract(
     # The free space may have changed since `must_discard`.
     if action.can_discard and _fits_only_alone(guard, workspace, *need):
         if action.discard_previous:
+            if isinstance(action, jobs.StageArchive):
+                archive = files.require_archive(archive)
             workspace.clear()
         else:
             remedy += (
