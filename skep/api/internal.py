@@ -30,7 +30,7 @@ INTERNAL: Mapping[str, str] = {
     # GetTable returns the CLI's output for humans.
     "Control": "GetTable RequestPolls",
     # The cluster, its nodes, networks and users.
-    "Cluster": "block feature_level initial_routes epochs",
+    "Cluster": "block feature_level initial_routes epochs clock_jumps",
     "Node": (
         "ingress_address previous_machine machine_changed_at_ns is_changing_machine reboot "
         "unresponsive_until_ns discarded_position is_mass_lost"

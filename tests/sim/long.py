@@ -90,6 +90,7 @@ SCENARIOS = {
     "one-off-runs": "tests.sim.scenarios.oneoffs:one_off_runs",
     "previews": "tests.sim.scenarios.previews:previews",
     "group-changes": "tests.sim.scenarios.group_changes:group_changes",
+    "clock-jumps": "tests.sim.scenarios.clock_jumps:clock_jumps",
     "overlapping-monitors": "tests.sim.scenarios.overlap:monitor_periods",
     "group-storm": "tests.sim.scenarios.group_storm:group_storm",
     "group-order": "tests.sim.scenarios.group_order:group_order",

@@ -253,6 +253,7 @@ STEPS = (
     "handovers",
     "stable-addresses",
     "overlapping-monitors",
+    "clock-jumps",
     "group-changes",
     "git-after-revert",
     "notifications",

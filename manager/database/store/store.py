@@ -40,6 +40,7 @@ from skep.manager.database.store.core.history import CommitHistory
 from skep.manager.database.store.core.snapshot import Loader, snapshot_chunks
 from skep.manager.database.store.core.system import check_system_writes
 from skep.manager.database.store.core.tables import KINDS, Tables
+from skep.manager.database.store.core.timeline import record_jump
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.window import ChangeWindow
 from skep.runtime.env import Env
@@ -128,6 +129,8 @@ class Store:
         self._wait_until: float = env.now()
         self._unsettled_term: int | None = None
         self._stamped_at = env.now()
+        # The timestamp of this manager's latest command, and the monotonic time of that reading.
+        self._proposed = 0, env.now()
         self._subscribers: dict[int, _Subscriber] = {}
         self._next_subscriber = 0
         self._triggers: dict[Trigger, tuple[int, frozenset[type[Object]]]] = {}
@@ -338,7 +341,7 @@ class Store:
             self._unsettled_term = None
             return
         try:
-            empty = encode_command(self._next_stamp(), [], get_level(self.tables))
+            empty = encode_command(self._expected_stamp(), [], get_level(self.tables))
             await self._raft.propose(empty, term=term, deadline_s=COMMIT_DEADLINE_S)
         except Retryable as error:
             self._fail_waiting(Unsettled(f"an earlier write is still in progress: {error}"))
@@ -349,17 +352,24 @@ class Store:
         """Return a strictly increasing timestamp, so that creation times reflect commit order."""
         return max(self.wall_ns, self._database.wall_ns + 1)
 
+    def _expected_stamp(self) -> int:
+        """Return the latest timestamp in the database, plus the time that has elapsed since."""
+        stamp_ns, proposed_at = self._proposed
+        since = proposed_at if stamp_ns == self._database.wall_ns else self._stamped_at
+        return self._database.wall_ns + max(int((self._env.now() - since) * SECOND_NS), 1)
+
     async def _write_some(self) -> None:
         """Run queued functions until the command is full, and commit it."""
         assert self._raft is not None
         term = self._raft.term
         batch: list[_Write[Any]] = []
-        changes: list[WireChange] = []
-        size, is_full = 0, False
-        now_ns = self._next_stamp()
+        now_ns, started_at = self._next_stamp(), self._env.now()
         outer = Transaction(self._database.tables, now_ns)
         terms = (None, term) if self._raft.is_leader else ()
-        until, level = self._env.now() + RUN_LIMIT_S, get_level(self.tables)
+        until, level = started_at + RUN_LIMIT_S, get_level(self.tables)
+        record_jump(outer, self._expected_stamp())
+        changes = outer.changes(level)
+        size, is_full = sum(map(wire_size, changes)), False
         while self._waiting and (self._env.now() < until or not batch):
             write = (self._urgent or self._deferred)[0]
             if write.term not in terms:
@@ -396,7 +406,9 @@ class Store:
         self._should_wait = not is_full and can_wait >= LARGE_BATCH
         if changes:
             changes = self._run_triggers(outer, changes, term)
-        if batch:
+            self._proposed = now_ns, started_at
+        # A write that does not fit next to the record of a jump follows in the next command.
+        if batch or is_full:
             command = encode_command(now_ns, changes, level) if changes else None
             await self._commit(batch, command, term)
 

@@ -18,6 +18,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.database.store.core.transaction import Transaction
 
 
@@ -75,21 +76,21 @@ def _is_in_release(view: View, service: Service, task: Task, now_ns: int) -> boo
     example while a database is still starting, as long as no task of the slot has outlived the
     monitoring period and the healthy deadline has not passed.
     """
-    policy = service.spec.update
+    policy, timeline = service.spec.update, read_timeline(view)
     released_at_ns = _released_at_ns(view, service, now_ns)
 
     def has_outlived(candidate: Task) -> bool:
         if candidate.healthy_at_ns is None:
             return False
         since_ns = max(candidate.healthy_at_ns, released_at_ns)
-        return (candidate.finished_at_ns or now_ns) - since_ns > policy.monitor_ns
+        return (candidate.finished_at_ns or now_ns) > timeline.add(since_ns, policy.monitor_ns)
 
     attempts = (
         attempt
         for attempt in view.tasks_of_service(service.id)
         if attempt.slot == task.slot and attempt.revision == task.revision
     )
-    is_late = now_ns - released_at_ns > policy.healthy_deadline_ns
+    is_late = now_ns > timeline.add(released_at_ns, policy.healthy_deadline_ns)
     return not is_late and not any(map(has_outlived, attempts))
 
 

@@ -43,7 +43,7 @@ from skep.domain.rows.instances import InstanceStatus
 from skep.domain.rows.ledger import Ledger
 from skep.domain.rows.listening import Listening, ListenRecord
 from skep.domain.rows.oneoffs import OneOff, Origin
-from skep.domain.rows.positions import Epoch, UnknownNode
+from skep.domain.rows.positions import ClockJump, Epoch, UnknownNode
 from skep.domain.rows.problems import Cause, TaskReason
 from skep.domain.rows.routes import FailingRoute
 from skep.domain.rows.shipments import Shipment
@@ -128,6 +128,8 @@ class Cluster(Object, frozen=True, kw_only=True):
     checks_images: bool = True
     """Whether the leader checks registries for newer images."""
     log_retention: LogRetention = LogRetention()
+    clock_jumps: tuple[ClockJump, ...] = ()
+    """The latest jumps of the leader's clock, oldest first."""
 
     def get_interval_ns(self, kind: str) -> int:
         """Return the interval of a kind of operation, or 0 if it has no schedule."""

@@ -58,3 +58,10 @@ class UnknownNode(Struct, frozen=True, kw_only=True):
 
     id: NodeId
     address: str
+
+
+class ClockJump(Struct, frozen=True, kw_only=True):
+    """An interval that the database's timestamps have skipped."""
+
+    from_ns: int = 0
+    to_ns: int = 0

@@ -13,9 +13,7 @@ from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.states import TaskState
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.tasktext import reveal
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from tests.sim.cluster.operator_services import VARIABLE, Bad
@@ -37,13 +35,6 @@ def list_marks(specs: Iterable[ServiceSpec]) -> set[Mark]:
 
 def _has_service(stack: StackSpec, names: set[str]) -> bool:
     return any(spec.name in names for spec in stack.services)
-
-
-def _is_overdue(service: Service) -> bool:
-    update = service.update
-    if update is None or update.state is not UpdateState.ROLLBACK_STARTED:
-        return False
-    return "did not become" in reveal(update.message)
 
 
 _UNEXPECTED_ENDS = (TaskState.FAILED, TaskState.REJECTED, TaskState.COMPLETE)
@@ -79,16 +70,6 @@ class ReleaseChecker:
             has_failed = task.status.state in _UNEXPECTED_ENDS
             if revision and (has_failed or task.status.is_healthy is False):
                 self._failed.add(version_of(revision.spec))
-        for change in changes:
-            row, old = change.row, change.old
-            # A task also misses its deadline if the leader's clock jumps forward.
-            if (
-                isinstance(row, Service)
-                and isinstance(old, Service)
-                and _is_overdue(row)
-                and old.spec != row.spec
-            ):
-                self._failed.add(version_of(old.spec))
         notes = [
             row.note
             for row in created

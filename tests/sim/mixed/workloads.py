@@ -260,10 +260,6 @@ async def run_previews(stage: Stage) -> None:
         return [row.name for row in read_tables(stage.cluster).all(Stack) if row.preview]
 
     await stage.repeat(act, rng, 6.0)
-    # A leader whose clock was ahead has set expiry times in the far future.
-    for name in list_previews():
-        with contextlib.suppress(NotFound):
-            await client.stacks.remove(name)
     await act()
     await _wait_for_none(stage, lambda: [f"{name} has not expired" for name in list_previews()])
 
@@ -300,10 +296,6 @@ async def run_images(stage: Stage) -> None:
     await stacks.wait_for_update(stage.world, cluster, auto_updates.STACK)
     await client.services.scale(auto_updates.WEB, 2)
     await stage.repeat(act, rng, 12.0)
-    # A leader whose clock is ahead may have paused a rollback, which holds back image updates.
-    await stacks.wait_for_update(stage.world, cluster, auto_updates.STACK)
-    if auto_updates.is_paused(cluster):
-        await auto_updates.start_deploy(client, next(numbers), watch_s=10)
     registry.push(auto_updates.FIXED)
     await stage.world.eventually(
         "the fix is released",

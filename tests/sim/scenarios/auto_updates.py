@@ -110,12 +110,6 @@ def _get_stack(cluster: SimCluster) -> Stack | None:
     return None if leader is None else leader.store.tables.named(Stack, STACK)
 
 
-def is_paused(cluster: SimCluster) -> bool:
-    """Return whether the stack's update or rollback is paused."""
-    stack = _get_stack(cluster)
-    return stack is not None and stack.update is not None and stack.update.state.is_paused
-
-
 def is_fixed(cluster: SimCluster) -> bool:
     """Return whether the fix is released, and the scaled count is preserved."""
     leader = cluster.leader()

@@ -117,8 +117,8 @@ def has_rollback_waited(snapshot: Snapshot, since_ns: int) -> bool:
     update = snapshot.service.update
     if update is None or not _is_automatic_rollback(snapshot):
         return False
-    waited_ns = snapshot.now_ns - max(since_ns, update.started_at_ns)
-    return waited_ns >= update.policy.healthy_deadline_ns // 2
+    since_ns, wait_ns = max(since_ns, update.started_at_ns), update.policy.healthy_deadline_ns // 2
+    return snapshot.now_ns >= snapshot.timeline.add(since_ns, wait_ns)
 
 
 def list_member_nodes(group: Iterable[Snapshot]) -> frozenset[str]:
@@ -233,7 +233,7 @@ def is_joining(snapshot: Snapshot, task: Task) -> bool:
     if update is not None and update.state.is_active:
         return not has_rollback_waited(snapshot, started_at_ns)
     timeout_ns = snapshot.start_bound_ns(task) + snapshot.spec.update.healthy_deadline_ns
-    return snapshot.now_ns < started_at_ns + timeout_ns
+    return snapshot.now_ns < snapshot.timeline.add(started_at_ns, timeout_ns)
 
 
 def is_unconfirmed(silent_ns: int | None) -> bool:

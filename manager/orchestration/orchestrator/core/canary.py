@@ -147,7 +147,7 @@ def _is_proven(status: UpdateStatus, track: Track, plan: Plan) -> bool:
     if healthy_at_ns is None or not track.slots:
         return False
     is_checked = snapshot.has_health_test or any(t.status.has_image_check for t in snapshot.tasks)
-    return is_checked or _is_due(snapshot.now_ns, healthy_at_ns + status.policy.monitor_ns, plan)
+    return is_checked or _has_elapsed(snapshot, healthy_at_ns, status.policy.monitor_ns, plan)
 
 
 def _next_status(
@@ -156,7 +156,7 @@ def _next_status(
     canary, policy, now_ns = status.canary, snapshot.spec.canary, snapshot.now_ns
     assert canary is not None, status
     if canary.phase is CanaryPhase.SWITCHED:
-        is_over = _is_due(now_ns, canary.since_ns + policy.keep_old_ns, plan)
+        is_over = _has_elapsed(snapshot, canary.since_ns, policy.keep_old_ns, plan)
         return replace(canary, phase=CanaryPhase.PROMOTED, since_ns=now_ns) if is_over else canary
     share = 0 if canary.is_withdrawn else policy.share_at(canary.step)
     if canary.phase is CanaryPhase.RUNNING and share != canary.share:
@@ -168,7 +168,7 @@ def _next_status(
     if canary.phase is CanaryPhase.STARTING:
         return replace(canary, phase=CanaryPhase.RUNNING, share=share, since_ns=now_ns)
     is_automatic = policy.is_blue_green and policy.is_automatic and not canary.is_held
-    if is_automatic and _is_due(now_ns, healthy_at_ns + monitor_ns, plan):
+    if is_automatic and _has_elapsed(snapshot, healthy_at_ns, monitor_ns, plan):
         if not policy.promotes_on_health:
             return replace(canary, is_held=True, verdict=f"no evidence: {BLUE_GREEN_GAP}")
         verdict = f"all tasks were healthy for {monitor_ns / SECOND_NS:g} s; only health was judged"
@@ -193,10 +193,11 @@ def is_starting_tasks(track: Track) -> bool:
     )
 
 
-def _is_due(now_ns: int, due_at_ns: int, plan: Plan) -> bool:
-    if now_ns < due_at_ns:
+def _has_elapsed(snapshot: Snapshot, since_ns: int, duration_ns: int, plan: Plan) -> bool:
+    due_at_ns = snapshot.timeline.add(since_ns, duration_ns)
+    if snapshot.now_ns < due_at_ns:
         plan.recheck(due_at_ns)
-    return now_ns >= due_at_ns
+    return snapshot.now_ns >= due_at_ns
 
 
 def _find_single_writer_volume(snapshot: Snapshot) -> str:
@@ -251,7 +252,7 @@ def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task,
             snapshot.service.hold_ended_at_ns,
             *(node.unresponsive_until_ns for node in nodes),
         )
-        if _is_due(snapshot.now_ns, since_ns + snapshot.start_bound_ns(task) + limit_ns, plan):
+        if _has_elapsed(snapshot, since_ns, snapshot.start_bound_ns(task) + limit_ns, plan):
             detail = explain_status(task.status)
             return (
                 task,

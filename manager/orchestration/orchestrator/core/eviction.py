@@ -216,4 +216,4 @@ def move_deadline_ns(snapshot: Snapshot, slot: Slot, old: Task) -> int:
     created = [task.created_at_ns for task in _move_successors(snapshot, slot, old)]
     started_at_ns = first_or_last(created, default=snapshot.now_ns)
     timeout_ns = snapshot.start_bound_ns(slot.current) + snapshot.spec.update.healthy_deadline_ns
-    return max(started_at_ns, snapshot.node_changed_at_ns(old)) + timeout_ns
+    return snapshot.timeline.add(max(started_at_ns, snapshot.node_changed_at_ns(old)), timeout_ns)

@@ -64,7 +64,8 @@ def end_released_holds(snapshot: Snapshot, plan: Plan) -> Plan:
 
 def _is_due(snapshot: Snapshot, hold: ServiceHold, plan: Plan) -> bool:
     """Return whether it is the service's turn to stop or start. If not, request another pass."""
-    is_overdue = snapshot.now_ns >= hold.changed_at_ns + snapshot.spec.update.healthy_deadline_ns
+    due_ns = snapshot.timeline.add(hold.changed_at_ns, snapshot.spec.update.healthy_deadline_ns)
+    is_overdue = snapshot.now_ns >= due_ns
     if is_overdue or not hold.is_ordered or not snapshot.hold_blocker(hold):
         return True
     plan.recheck(snapshot.now_ns + RECHECK_NS)

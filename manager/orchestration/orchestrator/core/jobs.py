@@ -68,7 +68,7 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
     tasks: dict[int, list[Task]] = {}
     for task in snapshot.tasks:
         tasks.setdefault(task.run, []).append(task)
-    service = _end_overdue_runs(snapshot.service, tasks, snapshot.now_ns, plan)
+    service = _end_overdue_runs(snapshot, tasks, plan)
     service = replace_outdated_runs(service, tasks, snapshot.now_ns)
     if not snapshot.is_cluster_paused:
         service = start_due_runs(service, tasks, clock_ns, snapshot.now_ns)
@@ -401,7 +401,7 @@ def _is_started(task: Task) -> bool:
 
 
 def _end_overdue_runs(
-    service: Service, tasks: Mapping[int, Sequence[Task]], now_ns: int, plan: Plan
+    snapshot: Snapshot, tasks: Mapping[int, Sequence[Task]], plan: Plan
 ) -> Service:
     """Return the job with its overdue runs marked as timed out.
 
@@ -412,14 +412,15 @@ def _end_overdue_runs(
     The latest spec's limit applies, so a limit can be added to a run that is already hung. `tasks`
     maps each run number to the run's tasks.
     """
+    service, now_ns = snapshot.service, snapshot.now_ns
     limit_ns = service.spec.time_limit_ns
     if limit_ns is None:
         return service
     for run in (service.job or JobStatus()).active:
         if run.is_waiting:
             continue
-        if now_ns < run.started_at_ns + limit_ns:
-            plan.recheck(run.started_at_ns + limit_ns)
+        if now_ns < (deadline_ns := snapshot.timeline.add(run.started_at_ns, limit_ns)):
+            plan.recheck(deadline_ns)
             continue
         run_tasks = tasks.get(run.number, ())
         done = {task.slot for task in run_tasks if task.status.state is TaskState.COMPLETE}

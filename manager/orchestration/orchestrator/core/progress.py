@@ -193,7 +193,7 @@ def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Sl
         resumed_at_ns = max(finished_at_ns or 0, service.hold_ended_at_ns)
         since_ns = max(since_ns, snapshot.now_ns if is_changing else resumed_at_ns)
         timeout_ns += service.spec.task.run.start_bound_ns + service.spec.update.healthy_deadline_ns
-    deadline_ns = since_ns + timeout_ns
+    deadline_ns = snapshot.timeline.add(since_ns, timeout_ns)
     is_overdue = snapshot.now_ns >= deadline_ns
     if (is_stalled or is_overdue) and current.revision in snapshot.available_revisions:
         return SlotUpdate(slot, Phase.UNPLACED)
@@ -442,7 +442,8 @@ def _healthy_update(
     The slot is monitored for `monitor_ns`. It is busy for `delay_ns`, and while its old task waits
     for a safe-to-stop check.
     """
-    free_at_ns, stable_at_ns = since_ns + delay_ns, since_ns + monitor_ns
+    free_at_ns = snapshot.timeline.add(since_ns, delay_ns)
+    stable_at_ns = snapshot.timeline.add(since_ns, monitor_ns)
     return SlotUpdate(
         slot,
         Phase.DONE,
@@ -534,7 +535,7 @@ def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
     failed_at_ns = task.unhealthy_at_ns if task.unhealthy_at_ns is not None else task.finished_at_ns
     if task.healthy_at_ns is None or failed_at_ns is None:
         return True
-    return failed_at_ns - task.healthy_at_ns < status.policy.monitor_ns
+    return failed_at_ns < snapshot.timeline.add(task.healthy_at_ns, status.policy.monitor_ns)
 
 
 def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
@@ -582,7 +583,7 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
             since_ns = max(since_ns, task.updated_at_ns)
             stop_ns = max(stop_ns, snapshot.stop_bound_ns(task))
     start_ns = snapshot.start_bound_ns(current) + status.policy.healthy_deadline_ns
-    return since_ns + stop_ns + start_ns
+    return snapshot.timeline.add(since_ns, stop_ns + start_ns)
 
 
 def _unblocked_at_ns(snapshot: Snapshot, task: Task) -> int:

@@ -246,7 +246,8 @@ def _reconcile_track(track: Track, plan: Plan) -> Plan:
 
 def _wait_for_turn(snapshot: Snapshot, queued_at_ns: int) -> Plan:
     """Delay a stop, start or restart until it is the service's turn, or the deadline has passed."""
-    is_overdue = snapshot.now_ns >= queued_at_ns + snapshot.spec.update.healthy_deadline_ns
+    due_ns = snapshot.timeline.add(queued_at_ns, snapshot.spec.update.healthy_deadline_ns)
+    is_overdue = snapshot.now_ns >= due_ns
     if is_overdue or not snapshot.queue_blocker():
         # Act in the same transaction. Until then, stopped tasks look like slots that gave up.
         service = replace(snapshot.service, queued_at_ns=None)

@@ -163,7 +163,7 @@ def start_when_due(snapshot: Snapshot, new: Task, blockers: Sequence[Task], plan
     for old in blockers:
         # The task may have been created early, so also count from when the blocker was stopped.
         since_ns = max(new.created_at_ns, old.updated_at_ns)
-        due_ns = max(due_ns, since_ns + snapshot.stop_bound_ns(old))
+        due_ns = max(due_ns, snapshot.timeline.add(since_ns, snapshot.stop_bound_ns(old)))
     if snapshot.now_ns < due_ns:
         plan.recheck(due_ns)
         return

@@ -32,6 +32,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.timeline import Timeline, read_timeline
 from skep.manager.orchestration.orchestrator.core.affinity import AffinityMoves
 from skep.manager.orchestration.orchestrator.core.downgrades import protected_task_revision
 from skep.manager.orchestration.orchestrator.core.membership import (
@@ -117,6 +118,8 @@ class Snapshot:
     """Returns whether a task must keep running, because its copy of a volume has diverged."""
     can_be_done: Callable[[Task], bool] = lambda _: False
     """Returns whether a task of a one-shot service would be done if it succeeded now."""
+    timeline: Timeline = field(default_factory=Timeline)
+    """Computes deadlines in elapsed time."""
     is_cluster_paused: bool = False
     """Whether a cluster restore has paused all schedules."""
     queue_blocker: Callable[[], str] = str
@@ -153,6 +156,7 @@ class Snapshot:
             return False
         is_same = self.service is earlier.service and self.nodes == earlier.nodes
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
+        is_same = is_same and self.timeline == earlier.timeline
         is_same = is_same and self.provisional == earlier.provisional
         return is_same and not self.previous_writers() and not earlier.previous_writers()
 
@@ -793,6 +797,7 @@ def read_snapshot(
         tasks=tasks,
         nodes=_nodes(view, service, tasks),
         now_ns=now_ns,
+        timeline=read_timeline(view),
         new_id=new_id,
         spec_of=functools.cache(lambda revision: spec_of(view, service.id, revision)),
         has_capacity=has_capacity,

@@ -25,6 +25,7 @@ from skep.explain.instances import is_incomplete
 from skep.explain.state import problem_text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
 from skep.manager.orchestration.services.groups import group_of
@@ -53,6 +54,7 @@ class DependencyChecker:
     def __init__(self, view: View, stack: Stack, update: StackUpdate, now_ns: int) -> None:
         self._view = view
         self._now_ns = now_ns
+        self._timeline = read_timeline(view)
         self._update = update
         # A promotion can take days, during which any service may restart or lose its node.
         self._resumed_at_ns = now_ns if update.awaiting_promotion else update.resumed_at_ns
@@ -192,7 +194,9 @@ class DependencyChecker:
         if name not in self._stable_at_ns:
             tasks = self._view.tasks_of_service(status.service.id)
             since_ns = [task.healthy_at_ns or 0 for task in tasks if not task.is_terminal]
-            self._stable_at_ns[name] = max(since_ns) + MIN_READY_NS if since_ns else 0
+            self._stable_at_ns[name] = (
+                self._timeline.add(max(since_ns), MIN_READY_NS) if since_ns else 0
+            )
         return self._stable_at_ns[name]
 
     def failure(self) -> tuple[str, Text] | None:
@@ -250,8 +254,8 @@ class DependencyChecker:
         )
         has_restarts = any(problem.restarts for problem in status.problems)
         is_eligible = not status.service.spec.task.run.startup_checks and not is_awaited
-        since_ns = max(change.since_ns, self._resumed_at_ns)
-        return is_eligible and has_restarts and self._now_ns >= since_ns + LOOP_LIMIT_NS
+        due_ns = self._timeline.add(max(change.since_ns, self._resumed_at_ns), LOOP_LIMIT_NS)
+        return is_eligible and has_restarts and self._now_ns >= due_ns
 
     def is_waiting(self, name: str) -> bool:
         """Return whether the update has yet to apply a service's change."""
@@ -317,7 +321,7 @@ class DependencyChecker:
             return False
         # If a task has outlasted the monitor period since, this is a different outage.
         return not any(
-            _down_since_ns(task) - task.healthy_at_ns >= update.policy.monitor_ns
+            _down_since_ns(task) >= self._timeline.add(task.healthy_at_ns, update.policy.monitor_ns)
             for task in self._view.tasks_of_service(service.id)
             if task.revision == service.task_revision and task.healthy_at_ns is not None
             if task.slot in update.failed_slots
@@ -503,10 +507,11 @@ class DependencyChecker:
             since_ns = max((since_ns, *map(_down_since_ns, tasks)))
         # A dependent starts only after the owners that are updated along with it.
         names = (name for name in self._groups.list_owners(spec.name) if name in self._changes)
-        return since_ns + sum(
+        timeout_ns = sum(
             item.task.run.start_bound_ns + item.update.healthy_deadline_ns
             for item in (spec, *(self.specs[name] for name in names))
         )
+        return self._timeline.add(since_ns, timeout_ns)
 
 
 def _down_since_ns(task: Task) -> int:
