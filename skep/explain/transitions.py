@@ -92,7 +92,7 @@ def describe_task(old: Task | None, new: Task) -> list[str]:
         phrases.append(_EXTRA_TASK_MESSAGES[new.role])
     old_desired_state = DesiredState.RUNNING if old is None else old.desired_state
     if new.desired_state is not old_desired_state and not new.is_terminal:
-        phrases.append(_DESIRED_STATE_MESSAGES[new.desired_state])
+        phrases.append(_with_reason(_DESIRED_STATE_MESSAGES[new.desired_state], new.stop_cause))
     return phrases
 
 

@@ -243,6 +243,7 @@ def _details(context: _TaskContext) -> Fields[Task]:
         Field("leader", "", lambda task: task.id in context.leaders),
         Field("since", "", _since),
         Field("message", "", lambda task: describe_wait(task) or describe_status(task.status)),
+        Field("stop_cause", "", lambda task: task.stop_cause),
         Field("exit_code", "", lambda task: task.status.exit_code),
         Field("address", "", lambda task: task.address),
         Field("revision", "", lambda task: task.revision),

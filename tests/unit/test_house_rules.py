@@ -287,3 +287,22 @@ LEDGER_OWNERS = ("manager/orchestration/ledger/", "skep/domain/rows/ledger.py")
 def test_only_the_ledger_accesses_its_state() -> None:
     others = (path for path in sources(*OURS) if not str(path).startswith(LEDGER_OWNERS))
     assert [path for path in others if LEDGER_STATE.search((ROOT / path).read_text())] == []
+
+
+STOP_FIELDS = {"desired_state", "is_canceled", "stop_cause"}
+ONLY_WANTED = re.compile(r"DesiredState\.(READY|RUNNING)( if .* else DesiredState\.RUNNING)?")
+
+
+def stops_task(code: str) -> bool:
+    """Return whether code may stop an existing task by changing its fields."""
+    return any(f"{name}=" in code for name in STOP_FIELDS) and any(
+        keyword.arg in STOP_FIELDS and not ONLY_WANTED.fullmatch(ast.unparse(keyword.value))
+        for node in ast.walk(ast.parse(code))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) != "Task"
+        for keyword in node.keywords
+    )
+
+
+def test_managers_have_one_way_to_stop_a_task() -> None:
+    paths = [path for path in sources("manager") if stops_task((ROOT / path).read_text())]
+    assert paths == [Path("manager/orchestration/stops.py")]

@@ -139,6 +139,8 @@ class Orchestrator(ServiceReconciler):
         self._planned: dict[ServiceId, tuple[Snapshot, Plan]] = {}
         self._serial_lock = asyncio.Lock()
         self._watchers = Watchers()
+        # Log lines for the committed stops of all components, until the service's next pass.
+        self._stops: dict[ServiceId, list[str]] = {}
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the IDs of all services, and note which nodes are ahead."""
@@ -147,7 +149,10 @@ class Orchestrator(ServiceReconciler):
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the services that a change affects, including the other members of a group."""
-        row, keys = change.row, self._list_affected(change)
+        row, old, keys = change.row, change.old, self._list_affected(change)
+        if type(row) is Task and row.stop_cause and type(old) is Task and old.is_wanted:
+            note = f"task={row.id} slot={row.name} to={row.desired_state.value}"
+            self._stops.setdefault(row.service_id, []).append(f"{note} why={row.stop_cause}")
         if type(row) is not Task or row.service_id in self._affinity.peers:
             keys = (*keys, *self._affinity.list_affected(self.store.tables, change))
         if type(row) is Task and row.service_id in self._watchers.by_service:
@@ -196,6 +201,8 @@ class Orchestrator(ServiceReconciler):
     async def reconcile(self, key: Hashable) -> None:
         """Move one service toward its desired state."""
         service_id = ServiceId(str(key))
+        stops = self._stops.pop(service_id, [])
+        log_first(log, stops, len(stops))
         self._settled.discard(service_id)
         if not await self._protect_newer_state(service_id):
             self.requeue_after(key, AWAIT_NODES_S)

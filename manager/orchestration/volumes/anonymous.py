@@ -26,6 +26,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
+from skep.manager.orchestration.stops import stop_task
 
 
 def volumes_of_service(view: View, service: Service, volumes: Iterable[Volume]) -> list[Volume]:
@@ -95,7 +96,7 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
         return
     if not all(_may_retain(tx, task, *entry, existing.get(entry[0])) for entry in new.items()):
         if task.retains_volumes and task.healthy_at_ns is None:
-            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+            stop_task(tx, task, "its anonymous volumes cannot be retained")
         return
     for target, name in new.items():
         if target not in existing:
@@ -104,7 +105,7 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
     tx.update(replace(task, retains_volumes=True, volumes=volumes))
     for other in tuple(tx.tasks_of_service(service.id)):
         if other.slot == task.slot and _would_start_empty(other):
-            tx.update(replace(other, desired_state=DesiredState.SHUTDOWN))
+            stop_task(tx, other, "it would start without its slot's volumes")
 
 
 def create_volume(tx: Transaction, service: Service, task: Task, target: str, row: Volume) -> None:

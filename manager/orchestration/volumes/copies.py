@@ -15,7 +15,7 @@ from skep.domain.rows.ledger import Copy, CopyDecision
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import HostPath, Stack
-from skep.domain.rows.states import DesiredState, TaskState, order
+from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import MountKind
 from skep.domain.storage import StorageKind, list_copies, normalize_path, storage_of
@@ -25,6 +25,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
+from skep.manager.orchestration.stops import stop_task
 
 # These bound what one node can add to a volume's row.
 ID_LIMIT = 64
@@ -51,7 +52,7 @@ def stop_lost_tasks(tx: Transaction, volume: Volume, losses: Iterable[Copy]) -> 
     """Stop the tasks that were running when their copy was lost, because it is being replaced."""
     for node_id in sorted({lost.node_id for lost in losses if lost.is_reported_lost}):
         for task in find_mounting_tasks(tx, volume.name, node_id):
-            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+            stop_task(tx, task, "its lost data is being replaced")
 
 
 def is_waiting_for_data(view: View, service: Service) -> bool:
@@ -153,8 +154,7 @@ def record_comparison(tx: Transaction, disk: Disk, name: str, *, is_new_report: 
         return
     for task in find_mounting_tasks(tx, name, disk.node_id):
         if order(task.status.state) < order(TaskState.RUNNING):
-            is_canceled = task.desired_state is DesiredState.READY
-            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN, is_canceled=is_canceled))
+            stop_task(tx, task, "its data is lost")
             service = tx.get(Service, task.service_id)
             if service is not None and service.one_off is not None:
                 failure = f"the data of {name} is lost"

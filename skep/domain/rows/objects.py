@@ -671,6 +671,8 @@ class Task(Object, frozen=True, kw_only=True):
 
     devices: tuple[DeviceGrant, ...] = ()
     """The devices that the scheduler chose together with the node."""
+    stop_cause: str = ""
+    """Why the managers stopped the task, for display only. Managers of 0.4.0 do not record it."""
 
     @property
     def stop_check_result(self) -> StopCheckResult | None:

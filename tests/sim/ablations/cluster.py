@@ -12,7 +12,6 @@ import pytest
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, encode, replace
 from skep.domain.rows.objects import IdempotencyRecord, Service
-from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.updates import Obstacle
 from skep.errors import Rejected
@@ -192,7 +191,7 @@ def _disable_quarantine(patch: pytest.MonkeyPatch) -> None:
 def _start_first(patch: pytest.MonkeyPatch) -> None:
     def stop_immediately(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
         for old in slot.predecessors:
-            plan.decide().set_desired(old, DesiredState.SHUTDOWN, "at once")
+            plan.decide().stop(old, "at once")
 
     patch.setattr(reconcile, "_stop_predecessors", stop_immediately)
 

@@ -31,11 +31,13 @@ from tests.trace.support.instant import InstantStore
 def check_move(old: Task, new: Task, writer: Writer) -> None:
     """Check that the component that wrote a state transition is allowed to make it.
 
-    Workers may skip states.
+    Workers may skip states. A component that stops an unassigned task acts as the orchestrator.
     """
     before, after = old.status.state, new.status.state
     if before is after:
         return
+    if new.node_id is None and old.is_wanted and not new.is_wanted:
+        writer = Writer.ORCHESTRATOR
     if writer is Writer.WORKER:
         assert before not in TERMINAL, (before, after)
         assert order(after) > order(before), (before, after)

@@ -24,7 +24,7 @@ from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState, desired_order
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.modes import scaling_error, with_replicas_of
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labeled_stack
@@ -37,7 +37,6 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
-from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestration.orchestrator.core.slots import is_live, may_get_traffic, sort_by_age
 from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
@@ -51,6 +50,7 @@ from skep.manager.orchestration.services.runs import (
 )
 from skep.manager.orchestration.services.scaling import with_count_of
 from skep.manager.orchestration.services.stopped import start_owners
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.mounts.core.plan import (
@@ -237,10 +237,8 @@ def remove_task(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     task = _find_regular_task(tx, request.ref)
     is_live = task.node_id is not None and not task.is_terminal
     # A live task keeps its slot until it has stopped, so that its replacement waits for it.
-    desired = DesiredState.SHUTDOWN if is_live else DesiredState.REMOVE
-    is_done = task.is_terminal and task.is_wanted
-    if not is_done and desired_order(task.desired_state) < desired_order(desired):
-        tx.update(replace(task, desired_state=desired))
+    if not (task.is_terminal and task.is_wanted):
+        stop_task(tx, task, "stopped by a user", remove=not is_live)
     return RemoveResponse(id=task.id, name=task.name)
 
 
@@ -264,11 +262,9 @@ def restart_task(tx: Transaction, request: RestartTaskRequest, new_id: NewId) ->
             f"cannot restart {task.name} while its slot is held: {reason}; it starts again "
             "automatically"
         )
-    decision = Decision()
     for provisional in list_provisional(tx, task.service_id):
         # It must not take over the slot while the restart replaces a task.
-        decision.discard_provisional(provisional, "a task is being restarted")
-        tx.update(decision.updated[provisional.id])
+        stop_task(tx, provisional, "a task is being restarted")
     tasks = select_track(tx, task, tx.tasks_of_service(task.service_id))
     slot_tasks = sort_by_age(
         candidate for candidate in tasks if candidate.slot == task.slot and candidate.is_wanted

@@ -142,7 +142,7 @@ def is_too_big(changes: int, size_bytes: int) -> bool:
 
 def task_weight(task: Task) -> int:
     """Return a task's size in a command, as a multiple of a typical task's size."""
-    length = len(task.status.error) + len(task.status.message)
+    length = len(task.status.error) + len(task.status.message) + len(task.stop_cause)
     return 1 + length // TYPICAL_TEXT_LENGTH + len(task.attachments) // TYPICAL_NETWORKS
 
 

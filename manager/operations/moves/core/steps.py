@@ -8,7 +8,6 @@ certain that no task has started on the target.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
 from skep.domain.rows.copies import Handover, RetainedCopy
@@ -27,7 +26,6 @@ from skep.manager.operations.core import claims
 from skep.manager.operations.core.step import NewId, Step, list_states
 from skep.manager.operations.moves.core import planning
 from skep.manager.orchestration import ledger
-from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_live
 from skep.manager.orchestration.scheduler.core.members import (
     find_root_task,
@@ -35,6 +33,7 @@ from skep.manager.orchestration.scheduler.core.members import (
     list_instance_tasks,
     name_root,
 )
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.authorization.core.data import restriction_of_files
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
@@ -139,7 +138,8 @@ def finish_job(step: Step[VolumeMove], size_bytes: int) -> None:
 def fail(step: Step[VolumeMove], reason: Text) -> None:
     """End a move while its volumes are on the source, and restart its services there."""
     tx, move = step.tx, step.state
-    _remove_tasks(tx, _list_trials(step))
+    for task in _list_trials(step):
+        stop_task(tx, task, "the volume move failed", remove=True)
     source = tx.get(Node, move.source_id)
     # If the source never returns, an incomplete copy is better than none. Without its claims, the
     # move must leave the volumes alone.
@@ -271,21 +271,14 @@ def _await_trials(step: Step[VolumeMove]) -> None:
         task for task in trials if task.is_wanted and task.status.state is not TaskState.READY
     )
     busy = {find_root_task(step.tx, task).id for task in preparing}
-    ready = [task for task in trials if task.status.state is TaskState.READY]
-    _remove_tasks(step.tx, [task for task in ready if find_root_task(step.tx, task).id not in busy])
+    for task in trials:
+        if task.status.state is TaskState.READY and find_root_task(step.tx, task).id not in busy:
+            stop_task(step.tx, task, "its trial has succeeded", remove=True)
     if remaining := [task.name for task in trials if not task.is_terminal]:
         wait = OperationWait(reason=WaitReason.TASK_PREPARATION, subject=min(remaining))
         _wait(step, wait, PREPARE_NS)
     else:
         step.enter(OperationPhase.COPYING)
-
-
-def _remove_tasks(tx: Transaction, tasks: Iterable[Task]) -> None:
-    decision = Decision()
-    for task in tasks:
-        if task.desired_state is not DesiredState.REMOVE:
-            decision.set_desired(task, DesiredState.REMOVE, "")
-            tx.update(decision.updated[task.id])
 
 
 def _is_unschedulable(step: Step[VolumeMove], task: Task) -> bool:
@@ -441,5 +434,7 @@ def _revert(step: Step[VolumeMove], tasks: list[Task], reason: Text) -> None:
     _record_handover(step)
     _record_copies(tx, move, move.target_id, is_partial=True)
     # Removed tasks do not count against the restart policy.
-    _remove_tasks(tx, (task for task in tasks if task.node_id is not None))
+    for task in tasks:
+        if task.node_id is not None:
+            stop_task(tx, task, "the volume move failed", remove=True)
     fail(step, reason)

@@ -13,7 +13,6 @@ from skep.domain.base import replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, TaskRole
 from skep.domain.rows.rebalance import TaskMove
-from skep.domain.rows.states import DesiredState
 from skep.domain.tasktext import Text
 from skep.explain.conditions import describe_delay
 from skep.explain.text import format_duration
@@ -21,10 +20,10 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.rebalance.core import eligibility
 from skep.manager.orchestration.orchestrator.core.disruptions import Ledger
-from skep.manager.orchestration.orchestrator.core.plan import Decision
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.orchestrator.core.snapshot import SilentNs, Snapshot, read_snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
+from skep.manager.orchestration.stops import stop_task
 
 ERROR_LIMIT = 500
 _INTERRUPTED = "another change to the service took precedence"
@@ -67,16 +66,14 @@ def advance_move(tx: Transaction, move: TaskMove, silent_ns: SilentNs) -> TaskMo
             error = ledger.describe(old)
             return abandon_move(tx, move, error) if error else None
     tx.update(new.as_regular())
-    tx.update(replace(old, desired_state=DesiredState.SHUTDOWN))
+    stop_task(tx, old, "moved by rebalancing")
     return replace(move, finished_at_ns=tx.now_ns)
 
 
 def abandon_move(tx: Transaction, move: TaskMove, error: Text) -> TaskMove:
     """Remove the provisional task of an unfinished move, and return the failed move."""
     if (new := tx.get(Task, move.replacement_id or "")) is not None:
-        decision = Decision()
-        decision.discard_provisional(new, error)
-        tx.update(decision.updated[new.id])
+        stop_task(tx, new, error, remove=True)
     return replace(move, finished_at_ns=tx.now_ns, error=error[:ERROR_LIMIT])
 
 

@@ -29,6 +29,7 @@ from skep.manager.orchestration.scheduler.core.requirements import RequirementsR
 from skep.manager.orchestration.scheduler.core.storage import store_bindings
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, belongs_to_slot
 from skep.manager.orchestration.services.ahead import is_superseded, list_claims
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.anonymous import create_volume, volumes_of_service
 
 LINES_LIMIT = 40
@@ -126,7 +127,7 @@ def _await_exit(tx: Transaction, claim: _Claim) -> None:
     """Record a live task, and discard the successors that were created without regard to it."""
     for task in tx.tasks_of_service(claim.service.id):
         if task.is_wanted and task.node_id is None:
-            tx.update(replace(task, desired_state=DesiredState.REMOVE))
+            stop_task(tx, task, "a node reported an earlier task that still runs", remove=True)
     tx.create(claim.build_task())
 
 
@@ -229,7 +230,7 @@ def _release_node(tx: Transaction, node: Node) -> None:
         is_outdated = service is not None and task.revision != service.task_revision
         # During an update, a task that has exited would be restarted with its old revision.
         if is_outdated and task.is_wanted and not task.run and task.id not in live:
-            tx.update(replace(task, desired_state=DesiredState.REMOVE))
+            stop_task(tx, task, "it is outdated and no longer runs", remove=True)
     # A volume that was waiting for deletion may have been deleted and created again.
     position = node.newer_state.position
     tx.update(replace(node, newer_state=None, discarded_position=position, removed_volumes=()))

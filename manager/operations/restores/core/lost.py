@@ -11,7 +11,6 @@ from skep.domain.rows.ledger import Copy, Location
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Service, Volume
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER
 from skep.explain.volume_recovery import Case
 from skep.manager.database.rpc.errors import failed_precondition
@@ -23,6 +22,7 @@ from skep.manager.operations.core.step import NewId, Step
 from skep.manager.operations.restores.core.admission import enqueue, is_survived
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.members import name_root
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.copies import stop_lost_tasks
 from skep.manager.workloads.resources.core import holds
 from skep.manager.workloads.resources.core.find import find
@@ -108,8 +108,8 @@ def mark_lost(tx: Transaction, copy: StrandedCopy) -> None:
         stop_lost_tasks(tx, copy.volume, filter(None, [copy.reported_loss]))
         return
     for task in tx.tasks_of_node(node_id):
-        if task.is_wanted and (task.as_origin().service_name, task.slot) in copy.slots:
-            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+        if (task.as_origin().service_name, task.slot) in copy.slots:
+            stop_task(tx, task, "the data on its node was given up")
 
     def is_stranded(at: Location) -> bool:
         return (at.service_name, at.slot) in copy.slots

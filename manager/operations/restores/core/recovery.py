@@ -26,7 +26,7 @@ from skep.domain.rows.ledger import Copy, CopyDecision, CopyRole
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.operations import Operation
-from skep.domain.rows.states import DesiredState, TaskState, order
+from skep.domain.rows.states import TaskState, order
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code, invalid_field
 from skep.explain import volume_recovery
@@ -52,6 +52,7 @@ from skep.manager.operations.restores.core.lost import (
 )
 from skep.manager.operations.restores.core.requests import launch
 from skep.manager.orchestration import ledger
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.copies import list_task_copies, locked_reason
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.mounts.core.adoption import switch_copy
@@ -504,8 +505,7 @@ def _decide_divergence(
     tasks = _list_started(tx, volume, node)
     if stop:
         for task in tasks:
-            if task.is_wanted:
-                tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+            stop_task(tx, task, "its copy of a volume has diverged")
         tx.update(ledger.decide(volume, copy, CopyDecision.STOP))
         return tuple(list_steps(Case(volume, replace(copy, decision=CopyDecision.STOP), node.name)))
     if tasks:

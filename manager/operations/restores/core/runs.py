@@ -17,7 +17,7 @@ from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, Volume, revision_id
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, Placement, Resources, RunSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.storage import is_system_path, normalize_path, retained_targets
@@ -31,6 +31,7 @@ from skep.manager.operations.backups.core.coverage import find_mounts, list_user
 from skep.manager.operations.backups.core.dumps import get_path
 from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.authorization.core import permissions, writes
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.checks import mark_removed
@@ -184,8 +185,8 @@ def get_task(view: View, restore: Restore) -> Task | None:
 def stop_run(tx: Transaction, restore: Restore) -> bool:
     """Stop a restore's run, and return whether it is known not to be running."""
     task = get_task(tx, restore)
-    if task is not None and task.is_wanted:
-        tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+    if task is not None:
+        stop_task(tx, task, "its restore is stopping")
     return task is None or task.is_terminal or task.node_id is None
 
 

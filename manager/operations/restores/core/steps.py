@@ -23,7 +23,7 @@ from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.operations import OperationPhase, OperationWait, WaitReason
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.restores import Restore, RestorePart, RestoreTarget
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import TaskState
 from skep.domain.tasktext import Text
 from skep.explain.copies import advise_use
 from skep.explain.operations import describe_wait
@@ -47,6 +47,7 @@ from skep.manager.operations.restores.core.admission import (
     is_node_down,
 )
 from skep.manager.orchestration import ledger
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.copies import incomplete_reason
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.data import restriction_of_volume
@@ -635,8 +636,8 @@ def _mark_partial(tx: Transaction, restore: Restore, part: RestorePart) -> None:
 def _stop_users(tx: Transaction, restore: Restore) -> None:
     """Stop the tasks on incomplete files. The holds may end before the orchestrator sees them."""
     for task in holds.find_users(tx, *get_replaced(tx, restore)):
-        if task.is_wanted and task.node_id is not None and not (task.run or task.origin):
-            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+        if task.node_id is not None and not (task.run or task.origin):
+            stop_task(tx, task, "a restore left its files incomplete")
 
 
 def _discard_volume(step: Step[Restore], volume: Volume) -> None:

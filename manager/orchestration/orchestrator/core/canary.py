@@ -17,7 +17,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
 from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
@@ -55,7 +55,7 @@ def stop_retired(snapshot: Snapshot, plan: Plan) -> bool:
         return False
     for task in snapshot.tasks:
         if task.is_wanted and task.revision in status.retired_revisions:
-            plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its release was abandoned")
+            plan.decide().stop(task, "its release was abandoned")
     return bool(plan.decisions)
 
 

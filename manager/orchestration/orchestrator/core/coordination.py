@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Sequence
 
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.states import DesiredState
 from skep.manager.orchestration.orchestrator.core import disruptions
 from skep.manager.orchestration.orchestrator.core.availability import is_available
 from skep.manager.orchestration.orchestrator.core.following import split_instances
@@ -95,7 +94,7 @@ def find_member_blocked_slots(snapshot: Snapshot, slots: Iterable[Slot]) -> froz
         numbers.add(slot.number)
         decision = trial.decide()
         for old in slot.predecessors:
-            decision.set_desired(old, DesiredState.SHUTDOWN, "")
+            decision.stop(old, "")
     blocked = enforce_member_budgets(snapshot, snapshot.membership, numbers, trial)
     return frozenset(task.slot for task in blocked)
 
@@ -126,7 +125,7 @@ def _check_dependent(
         decision = implied.decide()
         for _, task in filter(lambda pair: pair[0] is member, snapshot.list_dependents(owner)):
             if task.is_wanted:
-                decision.set_desired(task, DesiredState.SHUTDOWN, "")
+                decision.stop(task, "")
     submitted = list(implied.decisions)
     _, wait = disruptions.drop_forbidden(member, implied)
     allowed, ids = set(map(id, implied.decisions)), set(map(id, submitted))

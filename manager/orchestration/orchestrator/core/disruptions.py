@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from skep.domain.base import SECOND_NS, NodeId, replace
+from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.members import find_leader
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service, Task
@@ -36,6 +36,7 @@ from skep.manager.orchestration.orchestrator.core.availability import (
 )
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot, read_snapshot
+from skep.manager.orchestration.stops import stop_task
 
 # Neither heartbeats nor the tasks of other services trigger a pass over a waiting service.
 RECHECK_NS = SECOND_NS // 2
@@ -279,7 +280,7 @@ def _release_spare_nodes(snapshot: Snapshot, blocked: Iterable[Task], plan: Plan
         is_spare = new.node_id not in (None, old.node_id) and new.created_at_ns < needed_at_ns
         is_retried = is_updating if new.revision != old.revision else snapshot.eviction_reason(old)
         if is_spare and is_retried:
-            plan.decide().set_desired(new, DesiredState.REMOVE, "another slot may need its node")
+            plan.decide().stop(new, "another slot may need its node", remove=True)
 
 
 def _wait_message(snapshot: Snapshot, task: Task, reason: str, may_last: bool) -> str:
@@ -332,5 +333,5 @@ def describe_violation(
             return f"stopping {own[0].name} may cost its cluster the quorum: {reason}"
         # Several services of a group may be affected.
         for task in own:
-            after.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+            stop_task(after, task, "")
     return ""

@@ -22,7 +22,7 @@ from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core.plan import Decision
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.member_data import separates_from_data
 
 
@@ -123,12 +123,9 @@ def cancel_unstarted(tx: Transaction, service: Service) -> None:
     tasks = tuple(tx.tasks_of_service(service.id))
     if not has_writable_storage(service.spec, tasks):
         return
-    decision = Decision()
     for task in tasks:
-        if task.is_wanted and task.revision == service.task_revision and not may_have_started(task):
-            decision.set_desired(task, DesiredState.SHUTDOWN, "rolled back before it started")
-    for task in decision.updated.values():
-        tx.update(task)
+        if task.revision == service.task_revision and not may_have_started(task):
+            stop_task(tx, task, "rolled back before it started")
 
 
 def _latest_started_revision(

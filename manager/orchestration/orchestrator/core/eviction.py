@@ -101,7 +101,7 @@ def replace_immediately(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan)
         stopped=old,
     )
     decision = plan.decide()
-    decision.set_desired(old, DesiredState.SHUTDOWN, reason)
+    decision.stop(old, reason)
     decision.create(new, f"evicted: {reason}")
 
 
@@ -131,9 +131,7 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
         if snapshot.is_draining(old) and awaits_listener(snapshot, slot, old):
             return 0
         if snapshot.is_draining(old):
-            plan.decide().set_desired(
-                old, DesiredState.SHUTDOWN, f"{reason}, and no replacement became healthy"
-            )
+            plan.decide().stop(old, f"{reason}, and no replacement became healthy")
             return 0
     parallelism = snapshot.spec.update.parallelism
     if parallelism and moving >= parallelism:
@@ -173,7 +171,7 @@ def cancel_move(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
             decision = plan.decide()
             for task in _successors(slot, old):
                 # Remove the task so that it does not count as the successor in a later move.
-                decision.set_desired(task, DesiredState.REMOVE, "its predecessor may stay")
+                decision.stop(task, "its predecessor may stay", remove=True)
             return True
     return False
 

@@ -14,10 +14,10 @@ import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.objects import Service, Task, TaskRole
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState, TaskState, desired_order
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.manager.orchestration.orchestrator.core.canary import Track
 from skep.manager.orchestration.orchestrator.core.desired_slots import (
@@ -44,13 +44,10 @@ def stop_dependents(membership: Membership, plan: Plan) -> None:
     stopped: set[str] = set()
     for decision in plan.decisions:
         for owner in [task for task in decision.updated.values() if not task.is_wanted]:
-            desired, reason = owner.desired_state, f"its owner {owner.name} is stopping"
+            remove = owner.desired_state is DesiredState.REMOVE
             for task in membership.list_bound(owner):
                 stopped.add(task.id)
-                if task.role is TaskRole.PROVISIONAL:
-                    decision.discard_provisional(task, reason)
-                elif desired_order(task.desired_state) < desired_order(desired):
-                    decision.set_desired(task, desired, reason)
+                decision.stop(task, f"its owner {owner.name} is stopping", remove=remove)
     for decision in plan.decisions if stopped else ():
         # A change to the request for a safe-to-stop check must not undo the stop.
         updated = decision.updated.items()
@@ -64,7 +61,7 @@ def stop_ownerless(snapshot: Snapshot, membership: Membership, plan: Plan) -> bo
     """
     tasks = [task for task in snapshot.tasks if task.is_wanted and not membership.has_owners(task)]
     for task in tasks:
-        plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its owner is gone")
+        plan.decide().stop(task, "its owner is gone")
     return bool(tasks)
 
 
@@ -207,7 +204,7 @@ def _wait_for_lost(snapshot: Snapshot, membership: Membership, plan: Plan) -> No
     """Keep the tasks of lost instances, except for those that could start unchecked later."""
     for task in _list_lost(snapshot, membership.instances):
         if task.node_id is None:
-            plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its owner's node is lost")
+            plan.decide().stop(task, "its owner's node is lost")
         elif task.lost_at_ns is None and (reason := snapshot.loss_reason(task)):
             plan.decide().mark_lost(task, snapshot.now_ns, reason)
 
@@ -283,7 +280,7 @@ def _replace(snapshot: Snapshot, number: int, slot: Slot | None, revision: int, 
     decision, instance = Decision(), snapshot.instances[number]
     for old in () if slot is None else slot.tasks:
         if old.is_wanted:
-            decision.set_desired(old, DesiredState.SHUTDOWN, "outdated for its instance")
+            decision.stop(old, "outdated for its instance")
     new = snapshot.new_task(number, revision, instance.root.pinned_node_id)
     history = (t for t in snapshot.tasks_in_slot(number) if t.desired_state != DesiredState.REMOVE)
     for last in sort_by_age(task for task in history if task.revision == revision)[-1:]:

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.holds import ServiceHold
-from skep.domain.rows.states import DesiredState
 from skep.manager.orchestration.orchestrator.core.eviction import build_successor
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live
@@ -49,7 +48,7 @@ def _stop_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan) -> None:
     new = build_successor(snapshot, slot, attempt=old.attempt, stopped=old)
     decision = plan.decide()
     for task in wanted:
-        decision.set_desired(task, DesiredState.SHUTDOWN, reason)
+        decision.stop(task, reason)
     decision.create(replace(new, revision=old.revision), reason)
 
 

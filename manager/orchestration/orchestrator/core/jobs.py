@@ -81,7 +81,7 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
     active = {run.number for run in job.active}
     for task in snapshot.tasks:
         if task.run not in active and task.is_wanted and not task.is_terminal:
-            plan.decide().set_desired(task, DesiredState.SHUTDOWN, f"run {task.run} has finished")
+            plan.decide().stop(task, f"run {task.run} has finished")
     # If any task is being stopped, do not start anything now. The next pass waits for it.
     if not plan.decisions:
         last = next((run for run in reversed(job.runs) if not run.is_waiting), None)
@@ -209,7 +209,7 @@ class _RunReconciler:
         live = [task for task in tasks if task.is_wanted and not task.is_terminal]
         if any(task.status.state is TaskState.COMPLETE for task in tasks):
             for task in live:
-                plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its slot has completed")
+                plan.decide().stop(task, "its slot has completed")
             return Phase.DONE
         pinned_id = tasks[-1].pinned_node_id
         may_finish = any(self._may_finish_in_place(task, plan) for task in live)
@@ -219,13 +219,11 @@ class _RunReconciler:
             and (reason := self._unfit_reason(pinned_id, tasks)) is not None
         ):
             for task in live:
-                plan.decide().set_desired(task, DesiredState.SHUTDOWN, reason)
+                plan.decide().stop(task, reason)
             return Phase.GONE
         if self._is_last_attempt and _has_stopped_task(tasks) and not any(map(_is_started, live)):
             for task in live:
-                plan.decide().set_desired(
-                    task, DesiredState.SHUTDOWN, "its run is not being retried"
-                )
+                plan.decide().stop(task, "its run is not being retried")
             return Phase.FAILED
         reachable = [task for task in live if self.snapshot.loss_reason(task) is None]
         if not reachable:
@@ -235,8 +233,8 @@ class _RunReconciler:
         )
         for task in reachable:
             if task is not current:
-                plan.decide().set_desired(
-                    task, DesiredState.REMOVE, "another task is already running in this slot"
+                plan.decide().stop(
+                    task, "another task is already running in this slot", remove=True
                 )
         reason = self.snapshot.eviction_reason(current)
         if reason is not None and not self._may_finish_in_place(current, plan):
@@ -299,7 +297,7 @@ class _RunReconciler:
         is_failure = old.status.state in (TaskState.FAILED, TaskState.REJECTED)
         if is_failure and not may_restart(self._spec.restart, chain or tasks, self.snapshot.now_ns):
             if old.is_wanted:
-                plan.decide().set_desired(old, DesiredState.SHUTDOWN, "restart policy exhausted")
+                plan.decide().stop(old, "restart policy exhausted")
             return Phase.FAILED
         if is_failure and old.start_at_ns is not None and self.snapshot.now_ns < old.start_at_ns:
             # The task failed during preparation, before its restart delay had elapsed.
@@ -314,9 +312,7 @@ class _RunReconciler:
             at_ns = max(at_ns or 0, self.snapshot.now_ns + (INITIAL_BACKOFF_NS << old.attempt))
         decision = plan.decide()
         if old.is_wanted:
-            decision.set_desired(
-                old, DesiredState.SHUTDOWN, f"terminated: {old.status.state.value}"
-            )
+            decision.stop(old, f"terminated: {old.status.state.value}")
         new = self._new_task(old.slot, old.pinned_node_id)
         new = replace(new, attempt=attempt, start_at_ns=at_ns)
         if at_ns is not None:
@@ -359,13 +355,13 @@ class _RunReconciler:
                 if task.lost_at_ns is None or task.is_paced:
                     decision.mark_lost(task, self.snapshot.now_ns, reason)
             else:
-                decision.set_desired(task, DesiredState.SHUTDOWN, reason)
+                decision.stop(task, reason)
         new = replace(self._new_task(lost[-1].slot), attempt=lost[-1].attempt)
         decision.create(new, "its node is lost")
 
     def _evict(self, old: Task, reason: str, plan: Plan) -> None:
         decision = plan.decide()
-        decision.set_desired(old, DesiredState.SHUTDOWN, reason)
+        decision.stop(old, reason)
         new = replace(self._new_task(old.slot), attempt=old.attempt)
         decision.create(replace(new, desired_state=DesiredState.READY), "evicted: " + reason)
 

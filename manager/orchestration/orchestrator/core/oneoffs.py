@@ -38,12 +38,12 @@ def reconcile_one_off(snapshot: Snapshot) -> Plan:
             plan.one_off = replace(service, is_removing=True)
     elif task.is_terminal or not (task.is_wanted or snapshot.is_alive(task)):
         if task.is_wanted:
-            plan.decide().set_desired(task, DesiredState.SHUTDOWN, "the run has finished")
+            plan.decide().stop(task, "the run has finished")
         failure = one_off.failure or ("" if task.is_terminal else _loss_failure(snapshot, task))
         finished = replace(one_off, failure=failure, finished_at_ns=snapshot.now_ns)
         plan.one_off = replace(_without_resources(service), one_off=finished)
     elif task.is_wanted and (failure := _find_failure(snapshot, task, plan)):
-        plan.decide().set_desired(task, DesiredState.SHUTDOWN, failure)
+        plan.decide().stop(task, failure)
         plan.one_off = replace(service, one_off=replace(one_off, failure=failure))
     return plan
 

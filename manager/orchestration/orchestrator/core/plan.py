@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from skep.domain.base import replace
 from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.problems import TaskReason
-from skep.domain.rows.states import DesiredState, TaskState, Writer, check_transition
+from skep.domain.rows.states import DesiredState
 from skep.domain.rows.stop_checks import StopCheckRequest
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.command import task_weight
+from skep.manager.orchestration.stops import as_stopped
 
 
 @dataclass
@@ -33,31 +33,15 @@ class Decision:
         self.created.append(task)
         self.notes.append(f"task={task.id} slot={task.name} to=new why={reason}")
 
-    def set_desired(self, task: Task, desired: DesiredState, reason: Text) -> None:
-        """Set a task's desired state. An unassigned task that is stopped terminates immediately."""
-        changed = replace(task, desired_state=desired)
-        is_stopped = desired in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
-        if is_stopped and task.desired_state is DesiredState.READY:
-            changed = replace(changed, is_canceled=True)
-        if is_stopped and task.status.state in (TaskState.NEW, TaskState.PENDING):
-            check_transition(task.id, task.status.state, TaskState.SHUTDOWN, Writer.ORCHESTRATOR)
-            status = replace(
-                task.status,
-                state=TaskState.SHUTDOWN,
-                reason=TaskReason.NEVER_PLACED,
-                error="",
-                cause=None,
-            )
-            changed = replace(changed, status=status)
-        self.updated[task.id] = changed
-        self.notes.append(
-            f"task={task.id} slot={task.name} from={task.desired_state.value} "
-            f"to={desired.value} why={reason}"
-        )
+    def start(self, task: Task, reason: str) -> None:
+        """Let a task start that has the desired state READY."""
+        self.updated[task.id] = replace(task, desired_state=DesiredState.RUNNING)
+        self.notes.append(f"task={task.id} slot={task.name} from=ready to=running why={reason}")
 
-    def discard_provisional(self, task: Task, reason: Text) -> None:
-        """Remove a provisional task. It stops like any other task of its slot."""
-        self.set_desired(task.as_regular(), DesiredState.REMOVE, reason)
+    def stop(self, task: Task, cause: Text, *, remove: bool = False) -> None:
+        """Stop a task; see `as_stopped`."""
+        if (stopped := as_stopped(task, cause, remove=remove)) != task:
+            self.updated[task.id] = stopped
 
     def mark_lost(self, task: Task, now_ns: int, reason: str, *, is_paced: bool = False) -> None:
         """Mark a task as lost. It remains desired, since it may still be running."""

@@ -118,7 +118,7 @@ def reconcile(snapshot: Snapshot) -> Plan:
     if snapshot.provisional and not plan.is_empty:
         plan = Plan()
         for task in snapshot.provisional:
-            plan.decide().discard_provisional(task, "the service is changing")
+            plan.decide().stop(task, "the service is changing")
     if snapshot.affinity is not None and snapshot.affinity.is_waited_for:
         # Nothing notifies us when other services free capacity.
         plan.recheck(snapshot.now_ns + PLACEMENT_RECHECK_NS)
@@ -132,14 +132,14 @@ def _reconcile(snapshot: Snapshot) -> Plan:
     if snapshot.service.is_removing:
         for task in snapshot.tasks:
             if task.desired_state is not DesiredState.REMOVE:
-                plan.decide().set_desired(task, DesiredState.REMOVE, "service removed")
+                plan.decide().stop(task, "service removed", remove=True)
         return plan
     if snapshot.service.queued_at_ns is not None:
         return _wait_for_turn(snapshot, snapshot.service.queued_at_ns)
     if snapshot.service.is_stopped:
         for task in snapshot.tasks:
             if task.is_wanted:
-                plan.decide().set_desired(task, DesiredState.SHUTDOWN, "service stopped")
+                plan.decide().stop(task, "service stopped")
         return plan
     if stop_retired(snapshot, plan) or awaits_wake(snapshot.service):
         return plan
@@ -303,7 +303,7 @@ def _remove_surplus(slots: Mapping[int, Slot], desired: DesiredSlots, plan: Plan
         for task in slots[number].tasks:
             # Make a separate decision for each task, oldest first. If they do not all fit into the
             # transaction, the slot keeps its latest task until the next pass.
-            plan.decide().set_desired(task, DesiredState.REMOVE, reason)
+            plan.decide().stop(task, reason, remove=True)
 
 
 def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> None:
@@ -331,7 +331,7 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
     status = snapshot.service.update
     if is_held_back(snapshot, slot) and status is not None and status.state.is_paused:
         # The update is paused, so the slot keeps its serving task.
-        plan.decide().set_desired(current, DesiredState.SHUTDOWN, "the update is paused")
+        plan.decide().stop(current, "the update is paused")
         return 0
     if _stop_predecessors(snapshot, slot, plan):
         return 0
@@ -384,9 +384,7 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
                 # wait for the outcome. Afterward, drop a replacement that never became healthy.
                 status = snapshot.service.update
                 if status is None or not status.state.is_active:
-                    plan.decide().set_desired(
-                        current, DesiredState.SHUTDOWN, "its predecessor must move"
-                    )
+                    plan.decide().stop(current, "its predecessor must move")
                     return True
                 continue
             must_stop = _early_stop_reason(snapshot, slot, old, plan)
@@ -395,7 +393,7 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
             reason = f"{misplaced}, and {must_stop}"
         else:
             continue
-        plan.decide().set_desired(old, DesiredState.SHUTDOWN, reason)
+        plan.decide().stop(old, reason)
         is_changed = True
     return is_changed
 
@@ -454,7 +452,7 @@ def _replace_terminated(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
         return
     decision = plan.decide()
     if old.is_wanted:
-        decision.set_desired(old, DesiredState.SHUTDOWN, f"terminated: {old.status.state.value}")
+        decision.stop(old, f"terminated: {old.status.state.value}")
     if new is None:
         decision.notes.append(f"task={old.id} slot={old.name} why=restart policy exhausted")
         return

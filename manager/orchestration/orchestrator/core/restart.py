@@ -168,7 +168,7 @@ def start_when_due(snapshot: Snapshot, new: Task, blockers: Sequence[Task], plan
         plan.recheck(due_ns)
         return
     reason = "predecessor did not stop in time" if blockers else "due"
-    plan.decide().set_desired(new, DesiredState.RUNNING, reason)
+    plan.decide().start(new, reason)
 
 
 def continue_restart(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
@@ -191,14 +191,14 @@ def continue_restart(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
         problem = None  # The engine may only be restarting.
     if any(_displacement_reason(snapshot, old) for old in restarted):
         # The old task will get a different successor, which needs capacity alongside it.
-        plan.decide().set_desired(new, DesiredState.REMOVE, "its predecessor must move")
+        plan.decide().stop(new, "its predecessor must move", remove=True)
     elif new.is_terminal or problem:
         reason = "failed to prepare: " + (problem or new.status.error)
-        plan.decide().set_desired(new, DesiredState.SHUTDOWN, reason)
+        plan.decide().stop(new, reason)
     elif snapshot.can_start(new) or not any(map(may_get_traffic, restarted)):
         decision = plan.decide()
         for old in restarted:
-            decision.set_desired(old, DesiredState.SHUTDOWN, "restarted by a user")
+            decision.stop(old, "restarted by a user")
     return True
 
 

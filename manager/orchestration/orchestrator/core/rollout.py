@@ -415,12 +415,12 @@ def _hand_over(
     for slot in due[:budget]:
         decision = plan.decide()
         for old in slot.predecessors:
-            decision.set_desired(old, DesiredState.SHUTDOWN, "its successor is ready")
+            decision.stop(old, "its successor is ready")
     # The old task terminated before the slot's turn, so it is replaced at the old revision.
     early = [] if budget is None else [slot for slot in due[budget:] if not slot.is_serving]
     for slot in early:
         reason = "its predecessor terminated while other slots are being updated"
-        plan.decide().set_desired(slot.current, DesiredState.SHUTDOWN, reason)
+        plan.decide().stop(slot.current, reason)
     return {slot.number for slot in (*due[:budget], *early, *crowded)} - blocked
 
 
@@ -430,7 +430,7 @@ def _replace_crowded(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
     new = snapshot.new_task(slot.number, old.revision, old.pinned_node_id)
     new = replace(new, desired_state=DesiredState.READY, start_at_ns=REPLACE_IN_PLACE_NS)
     reason = "no node has capacity for both it and its predecessor"
-    decision.set_desired(old, DesiredState.SHUTDOWN, reason)
+    decision.stop(old, reason)
     decision.create(replace(new, attempt=old.attempt), reason)
 
 
@@ -460,7 +460,7 @@ def _revert_slots(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> 
         decision = plan.decide()
         for task in slot.tasks:
             if task.is_wanted and task.revision != target:
-                decision.set_desired(task, DesiredState.SHUTDOWN, f"reverting to revision {target}")
+                decision.stop(task, f"reverting to revision {target}")
     return {slot.number for slot in slots}
 
 
@@ -476,7 +476,7 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
     is_removable = not snapshot.instances or snapshot.has_left(slot.current.pinned_node_id)
     if unfit_reason is not None and is_removable:
         for task in slot.tasks:
-            decision.set_desired(task, DesiredState.REMOVE, unfit_reason)
+            decision.stop(task, unfit_reason, remove=True)
         return
     # The latest serving task runs until its successor is healthy or, with stop-first, ready.
     candidates = (task for task in reversed(slot.tasks) if _is_serving(snapshot, task))
@@ -484,7 +484,7 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
     for task in reversed(slot.tasks):
         if task.is_wanted and task is not serving:
             reason = f"replaced by revision {target}"
-            decision.set_desired(task, DesiredState.SHUTDOWN, reason)
+            decision.stop(task, reason)
     new = snapshot.new_task(slot.number, target, slot.current.pinned_node_id)
     is_stop_first = effective_order(snapshot, policy) is UpdateOrder.STOP_FIRST
     is_waiting = (

@@ -25,7 +25,6 @@ from skep.domain.project import display
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, Availability, Node, NodeState, has_engine
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import HostPath, Stack
-from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import (
     are_nested,
@@ -39,6 +38,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.services.revisions import needs_new_tasks
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.mounts.core.path_survey import (
     PathSurvey,
     can_probe,
@@ -146,7 +146,7 @@ class HostPathChecker:
             return  # No task has started since it was confirmed.
         for task in self._list_tasks(name):
             if task.node_id == node_id:
-                self._tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+                stop_task(self._tx, task, f"a change to {path} was accepted")
         self.accepted.append(
             f"{name} will use {path} as it is on {facts.names((node_id,))}, although "
             f"{printable(problem.reason)}; if its files are elsewhere, mount or "

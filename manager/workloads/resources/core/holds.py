@@ -18,7 +18,6 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.operations import OperationWait, WaitReason
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState
 from skep.explain.outages import advise, describe_outage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -29,6 +28,7 @@ from skep.manager.orchestration.scheduler.core.requirements import RequirementsR
 from skep.manager.orchestration.scheduler.core.volumes import belongs_to_slot
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.copies import diverged_reason, locked_reason, why_must_keep
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volumes import volume_views
@@ -192,7 +192,7 @@ def stop_preview_runs(tx: Transaction, operation_id: str) -> None:
             is_held = task.node_id is not None and lock.excludes(task.service_id, task.node_id)
             is_run = task.is_wanted and not _is_restartable(tx, task)
             if is_held and is_run and is_in_preview(tx, task.service_id, volume):
-                tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+                stop_task(tx, task, locked_reason(volume))
                 service = find(tx, Service, task.service_id)
                 if service.one_off is not None:
                     one_off = replace(service.one_off, failure=locked_reason(volume))

@@ -15,6 +15,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.requirements import has_capacity
+from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover import early, storage
@@ -36,7 +37,7 @@ def advance_handovers(tx: Transaction, stack: Stack, checker: DependencyChecker)
     for task in (task for tasks in crowded.values() for task in tasks):
         # Its replacement is only prepared, and may therefore use the predecessor's resources.
         if not checker.is_rollback and _is_stop_first(tx, predecessors, task.service_name):
-            tx.update(replace(task, desired_state=DesiredState.REMOVE))
+            stop_task(tx, task, "it does not fit next to its predecessor", remove=True)
 
 
 def finish_handovers(tx: Transaction, stack: Stack, others: Set[str] = frozenset()) -> None:

@@ -160,12 +160,15 @@ def test_restart_increments_attempt_and_waits_for_delay() -> None:
     policy = RestartPolicy(delay_ns=7 * SECOND_NS)
     [decision] = plan(web(restart=policy), [terminated("a", attempt=3)]).decisions
     assert decision == Decision(
-        updated={TaskId("a"): terminated("a", attempt=3, desired_state=SHUTDOWN)},
+        updated={
+            TaskId("a"): terminated(
+                "a", attempt=3, desired_state=SHUTDOWN, stop_cause="terminated: failed"
+            )
+        },
         created=[
             task("new1", desired=READY, attempt=4, start_at_ns=NOW_NS + 7 * SECOND_NS),
         ],
         notes=[
-            "task=a slot=web.1 from=running to=shutdown why=terminated: failed",
             "task=new1 slot=web.1 to=new why=restart, attempt 4",
         ],
     )
@@ -237,7 +240,10 @@ def test_evicted_task_is_replaced(host: Node, why: str, lines: list[str]) -> Non
     placement = Placement(constraints=("node.labels.disk != tape",))
     result = plan(web(placement=placement), [running("a")], host)
     assert summary(result) == lines
-    assert result.decisions[0].notes[0].endswith(f"why={why}")
+    if "a" in result.updated and not result.updated["a"].is_wanted:
+        assert result.updated["a"].stop_cause == why
+    else:
+        assert result.decisions[0].notes[0].endswith(f"why={why}")
 
 
 def test_task_that_is_not_running_is_moved_immediately() -> None:
