@@ -33,6 +33,7 @@ PACKAGE = "skep.v1"
 REMOVED: Mapping[str, tuple[int, ...]] = {
     "CheckBusyResponse": (2,),
     "RecoveryPlan": (1, 5, 6, 7),
+    "Service": (25,),
     "Shipment": (9,),
     "Volume": (7, 12, 13, 15, 19, 27, 28, 29),
 }

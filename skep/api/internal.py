@@ -45,7 +45,7 @@ INTERNAL: Mapping[str, str] = {
     # Services and tasks.
     "ServiceSpec": "written_defaults",
     "Service": (
-        "resolved_digest resolved_at_ns claims started_revision handover awaits_dependencies "
+        "resolved_digest resolved_at_ns claims started_revision handover "
         "done_revision queued_at_ns holds hold_ended_at_ns restored_memory_bytes scaled_revision "
         "writers"
     ),

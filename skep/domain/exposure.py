@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.claims import list_requests
-from skep.domain.rows.handovers import Exposure
+from skep.domain.rows.handovers import Exposure, ServiceHandover, Successor
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import Port, ServiceSpec
@@ -44,6 +44,15 @@ def find_served(service: Service, predecessors: Iterable[Service]) -> Exposure:
     if service.handover is None:
         return own
     return combine((own, subtract(service.handover.retained, own)))
+
+
+def list_takers(handover: ServiceHandover) -> list[Successor]:
+    """Return the successors, except those that only have other routes for the same host."""
+    return [
+        new
+        for new in handover.successors
+        if new.is_heir or new.is_stop_first or subtract(new.gains, handover.released) != new.gains
+    ]
 
 
 def combine(parts: Iterable[Exposure]) -> Exposure:

@@ -46,6 +46,7 @@ GONE = "a removed field"
 
 CHANGED: dict[str, str] = {
     "RecoveryPlan.service": "Only clients read plans, and their recovery methods are removed.",
+    "Service.awaits_dependencies": "It was set only during a split, which is now rejected.",
     "Shipment.untracked_version": "Untracked files are no longer rolled back.",
     **{
         f"Volume.{name}": "converted to Volume.ledger, which test_conversions.py checks"

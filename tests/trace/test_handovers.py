@@ -49,6 +49,7 @@ from tests.trace.support.stacks import (
     after,
     crash,
     exists,
+    roll_back,
     run,
     service,
     shop,
@@ -215,8 +216,8 @@ def test_a_service_is_split_and_merged_again(stage: Stage) -> None:
 
 
 @every_kind
-@pytest.mark.parametrize("name", ["web", "third"])
-def test_a_later_deploy_reverts_or_supersedes_a_handover(
+@pytest.mark.parametrize("name", ["web", "site"])
+def test_a_later_deploy_reverts_or_fixes_a_handover(
     stage: Stage, entry: str, fields: dict[str, Any], name: str
 ) -> None:
     client = start(stage, [entry], app("web", **fields))
@@ -476,13 +477,14 @@ def test_a_service_that_must_stop_first_waits_until_its_successor_is_prepared(
 ) -> None:
     start(stage, [], app("web", **fields))
     before, nodes = running(stage, "web"), nodes_of(stage, "web")
-    deploy(stage, app("typo", UNPULLABLE, **fields))
+    deploy(stage, app("site", UNPULLABLE, **fields))
     run(stage, 10)
     assert [task for task in running(stage, "web") if task.is_wanted] == before
     deploy(stage, app("site", **fields))
     run(stage, 10, stalled=("web",))
     assert stage.service("web").is_removing
-    assert {task.desired_state for task in stage.tasks("site")} == {DesiredState.READY}
+    live = (task for task in stage.tasks("site") if not task.is_terminal)
+    assert {task.desired_state for task in live} == {DesiredState.READY}
     finish(stage)
     assert len(nodes_of(stage, "site")) == len(nodes)
 
@@ -498,19 +500,101 @@ def test_a_service_keeps_its_storage_until_the_next_writer_is_prepared(stage: St
     assert nodes_of(stage, "db") == {before[0].node_id}
 
 
-@pytest.mark.parametrize("broken", ["a", "b"])
-def test_two_services_swap_their_volumes_only_if_both_are_prepared(
-    stage: Stage, broken: str
+@pytest.mark.parametrize(
+    "layouts",
+    [
+        ({"a": "xy"}, {"a": "y", "b": "x"}, {"b": "x", "c": "y"}),
+        ({"a": "xy"}, {"a": "y", "b": "x"}, {"a": "", "b": "x", "c": "y"}),
+        ({"a": "x", "b": "y"}, {"b": "y", "c": "x"}, {"c": "xy"}),
+        ({"a": "x", "b": "y"}, {"a": "", "b": "xy"}, {"a": "y", "b": "x"}),
+        ({"a": "x", "b": "x"}, {"b": "x", "c": "x"}, {"c": "x", "d": "x"}),
+    ],
+    ids=["split", "split of a service that remains", "merge", "swap", "shared"],
+)
+def test_storage_moves_between_two_services_per_deploy(layouts: Sequence[dict[str, str]]) -> None:
+    def make(name: str, volumes: str) -> ServiceSpec:
+        return app(name, mounts=tuple(replace(DATA, source=v, target=f"/{v}") for v in volumes))
+
+    stage = Stage()
+    stage.register("n1")
+    first, between, last = ([make(*item) for item in layout.items()] for layout in layouts)
+    start(stage, [], *first)
+    with pytest.raises(CallError, match="cannot split, merge or swap storage"):
+        deploy(stage, *last)
+    for services in (between, last):
+        deploy(stage, *services)
+        finish(stage)
+
+
+@pytest.mark.parametrize("is_fixed", [False, True], ids=["rolled back", "fixed"])
+@pytest.mark.parametrize("version", [1, UNPULLABLE, CRASHING])
+@pytest.mark.parametrize(
+    "fields",
+    [{"ports": (HTTP,)}, {"routes": (ROUTE,)}, {"mounts": (DATA,)}],
+    ids=["port", "route", "storage"],
+)
+def test_an_unfinished_rename_allows_a_hotfix_but_no_second_rename(
+    stage: Stage, fields: dict[str, Any], version: int, is_fixed: bool
 ) -> None:
-    other = replace(DATA, source="other")
-    start(stage, [], app("a", mounts=(DATA,)), app("b", mounts=(other,)))
-    before = running(stage, "a", "b")
-    versions = {"a": 2, "b": 2, broken: UNPULLABLE}
-    deploy(stage, app("a", versions["a"], mounts=(other,)), app("b", versions["b"], mounts=(DATA,)))
-    finish(stage, UpdateState.ROLLBACK_COMPLETED)
-    assert running(stage, "a", "b") == before
-    deploy(stage, app("a", 2, mounts=(other,)), app("b", 2, mounts=(DATA,)))
+    def release(name: str, version: int, api_version: int) -> None:
+        api = app("api", api_version, routes=(replace(ROUTE, path="/api"),))
+        deploy(stage, app(name, version, **fields), api, *(() if name == "web" else (app("slow"),)))
+        run(stage, 8, stalled=("slow",))
+
+    release("web", 1, 1)
+    for api_version in (1, 2):
+        release("site", version, api_version)
+        with pytest.raises(CallError, match=r"handover of revision 2;.*skep rollback -p shop"):
+            release("third", 1, api_version)
+    assert [version_of(stage, task) for task in running(stage, "api")] == [2]
+    if is_fixed:
+        release("site", 2, 2)
+    else:
+        roll_back(stage, to=1)
     finish(stage)
+    release("third", 1, 2)
+    finish(stage)
+
+
+def test_a_release_is_rolled_back_after_its_handovers_have_switched(stage: Stage) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,)), app("a", ports=(ADMIN,)))
+    services = app("web"), app("proxy", ports=(HTTP,)), app("b", ports=(ADMIN,))
+    for version in (1, 2):
+        deploy(stage, *services, app("slow", version))
+        run(stage, 16, stalled=("slow",))
+    roll_back(stage, to=1)
+    finish(stage)
+    assert client.seen["80/tcp"] == ["web", "proxy", "web"]
+
+
+def test_unrelated_services_are_renamed_during_a_rename(stage: Stage) -> None:
+    client = start(stage, ["81/tcp"], app("web", ports=(HTTP,)), app("a", ports=(ADMIN,)))
+    for name in "ab":
+        deploy(stage, app("site", ports=(HTTP,)), app(name, ports=(ADMIN,)))
+        run(stage, 6, stalled=("site",))
+    assert client.seen["81/tcp"] == ["a", "b"]
+    finish(stage)
+
+
+@pytest.mark.parametrize("edge", [("site", "api"), ("api", "site")])
+def test_an_update_of_another_route_of_the_host_does_not_make_a_rename_a_split(
+    stage: Stage, edge: tuple[str, str]
+) -> None:
+    web, policy = (
+        app("web", routes=(ROUTE,), mounts=(DATA,)),
+        UpdatePolicy(order=UpdateOrder.STOP_FIRST),
+    )
+    old, new = (app("api", v, routes=(replace(ROUTE, path="/api"),), update=policy) for v in (1, 2))
+    start(stage, [], web, old)
+    deploy(stage, replace(web, name="site"), new, dependencies=(after(*edge, Condition.HEALTHY),))
+    finish(stage)
+
+
+def test_jobs_that_share_storage_are_renamed_together(stage: Stage) -> None:
+    for names in ("ab", "cd"):
+        jobs = (app(name, mounts=(DATA,), mode=ServiceMode.REPLICATED_JOB) for name in names)
+        deploy(stage, *jobs, dependencies=(after(names[1], names[0], Condition.COMPLETED),))
+        finish(stage)
 
 
 def test_a_successor_inherits_the_virtual_ip_behind_an_alias(stage: Stage) -> None:
@@ -645,60 +729,15 @@ def test_a_rollback_keeps_the_service_that_a_reverted_rename_has_recreated(
 NEEDS_DB = (after("site", "db", Condition.HEALTHY),)
 
 
-def split(stage: Stage, version: int, *others: ServiceSpec, order: Any = NEEDS_DB) -> None:
+def split(stage: Stage, version: int, *others: ServiceSpec, order: Any = ()) -> None:
     services = app("db", mounts=(DATA,)), app("site", version, ports=(HTTP,))
     deploy(stage, *services, *others, dependencies=order)
-
-
-@pytest.mark.parametrize("others", [(), (app("web", 2),)], ids=["pruned", "remains"])
-def test_a_split_proves_a_successor_that_waits_for_a_dependency(
-    stage: Stage, others: tuple[ServiceSpec, ...]
-) -> None:
-    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
-    before = running(stage, "web")
-    split(stage, UNPULLABLE, *others)
-    run(stage, 10)
-    stage.advance(400)
-    run(stage, 6)
-    assert (client.seen["80/tcp"], running(stage, "web")) == (["web"], before)
-    assert (stack_update(stage).state, stack_update(stage).failed) == (
-        UpdateState.ROLLBACK_COMPLETED,
-        "site",
-    )
-
-
-@pytest.mark.parametrize("others", [(), (app("web", 2),)], ids=["pruned", "remains"])
-def test_a_successor_that_is_proven_early_starts_after_its_dependency(
-    stage: Stage, others: tuple[ServiceSpec, ...]
-) -> None:
-    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
-    split(stage, UNPULLABLE, *others)
-    run(stage, 4)
-    split(stage, 1, *others)
-    run(stage, 6, stalled=("web",))
-    run(stage, 6, stalled=("db",))
-    assert stage.task("db.1").desired_state is DesiredState.RUNNING
-    assert stage.task("site.1").desired_state is DesiredState.READY
-    finish(stage)
-    assert client.seen["80/tcp"][-1] == "site"
-
-
-def test_a_successor_that_is_proven_early_outwaits_a_long_migration(stage: Stage) -> None:
-    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
-    order = after("job", "db", Condition.HEALTHY), after("site", "job", Condition.COMPLETED)
-    split(stage, 1, app("job", mode=ServiceMode.REPLICATED_JOB), order=order)
-    for _ in range(2):
-        run(stage, 6, stalled=("job",))
-        stage.advance(400)
-    assert stage.task("site.1").desired_state is DesiredState.READY
-    finish(stage)
-    assert client.seen["80/tcp"][-1] == "site"
 
 
 def test_a_split_whose_database_crashes_is_repaired_by_the_next_deploy(stage: Stage) -> None:
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
     services = app("db", CRASHING, mounts=(DATA,)), app("site", ports=(HTTP,))
-    deploy(stage, *services, dependencies=NEEDS_DB)
+    deploy(stage, *services)
     run(stage, 10)
     stage.advance(400)
     run(stage, 6)
@@ -726,10 +765,13 @@ def test_a_split_is_paused_if_a_rollback_would_leave_nobody_with_the_port(stage:
     assert (stack_update(stage).state, client.seen["80/tcp"][-1]) == (UpdateState.PAUSED, "web")
 
 
-def test_a_split_is_rejected_if_an_existing_successor_cannot_be_proven(stage: Stage) -> None:
-    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)), app("site"))
-    with pytest.raises(CallError, match="deploy once without the depends_on of 'site'"):
-        split(stage, 2)
+@pytest.mark.parametrize("others", [(), (app("site"),)], ids=["new", "existing"])
+def test_a_split_is_rejected_if_one_successor_depends_on_the_other(
+    stage: Stage, others: tuple[ServiceSpec, ...]
+) -> None:
+    client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)), *others)
+    with pytest.raises(CallError, match="cannot be split into 'db' and 'site'"):
+        split(stage, 2, order=NEEDS_DB)
     for order in ((), NEEDS_DB):
         split(stage, 2, order=order)
         finish(stage)

@@ -7,7 +7,6 @@ import hashlib
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError
 from tests.trace.support.events import stage
@@ -84,20 +83,3 @@ def test_an_ambiguous_rename_is_rejected(stage: Stage, new_names: tuple[str, ...
     assert not exists(stage, "x")
     deploy(stage, anonymous("x"), anonymous("b"), prune=True)
     assert stage.task("x.1").volumes == volumes
-
-
-def test_a_successor_of_two_services_inherits_the_slots_of_both(stage: Stage) -> None:
-    deploy(stage, replace(db(1, "a"), replicas=2), replace(db(1, "b"), replicas=1))
-    # The successor has no tasks, so all of its locations are inherited.
-    merged = replace(db(1, "x"), replicas=0)
-    mounts = {mount for name in "ab" for mount in db(1, name).task.run.mounts}
-    ordered = sorted(mounts, key=lambda mount: mount.source)
-    run = replace(
-        merged.task.run, mounts=tuple(replace(item, target=f"/{item.source}") for item in ordered)
-    )
-    deploy(stage, replace(merged, task=replace(merged.task, run=run)), prune=True)
-    volumes = list(stage.store.tables.all(Volume))
-    assert volumes
-    for volume in volumes:
-        old = {item.slot for item in volume.ledger.usable if item.service_name != "x"}
-        assert {item.slot for item in volume.ledger.usable if item.service_name == "x"} == old

@@ -211,12 +211,13 @@ def test_a_finished_job_need_not_be_pruned(stage: Stage) -> None:
     assert stack_update(stage).state is UpdateState.COMPLETED
 
 
-@pytest.mark.parametrize("prune", [False, True])
-def test_an_abandoned_successor_never_starts(stage: Stage, prune: bool) -> None:
+def test_an_abandoned_successor_never_starts(stage: Stage) -> None:
     deploy(stage, db(1), service("web"))
     stage.deploy(shop(db(1, "postgres"), service("web")), prune=True)
     run(stage, stalled=("postgres",))
-    stage.deploy(shop(db(1), service("web", 2)), prune=prune)
+    with pytest.raises(CallError, match="to undo the rename, deploy with --prune"):
+        stage.deploy(shop(db(1), service("web", 2)))
+    stage.deploy(shop(db(1), service("web", 2)), prune=True)
     run(stage, stalled=("web",))
     assert [task.name for task in running(stage, "db", "postgres")] == ["db.1"]
 
@@ -485,23 +486,6 @@ def test_a_scale_down_keeps_the_slot_that_a_scale_up_would_restart(stage: Stage)
     stage.settle()
     deploy(stage, db(1, replicas=1))
     assert [(task.slot, task.node_id) for task in running(stage, "db")] == [(1, node)]
-
-
-def test_rollback_of_two_renames_removes_the_service_in_between(stage: Stage) -> None:
-    policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
-    deploy(stage, db(1, update=policy))
-    stage.deploy(shop(db(2, "second", update=policy)), prune=True)
-    while not running(stage, "second"):
-        stage.settle()
-        stage.work()
-    stage.deploy(shop(db(UNPULLABLE, "third", update=policy)), prune=True)
-    for _ in range(200):
-        stage.advance(2.0)
-        stage.work(workers(stage))
-        assert len(running(stage, "db", "second", "third")) <= 1
-    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert running(stage, "db")
-    assert not exists(stage, "second")
 
 
 def start_rollback_of_rename(stage: Stage) -> None:

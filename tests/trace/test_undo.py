@@ -625,7 +625,7 @@ def test_failed_deploy_does_not_prune_for_an_undecided_one(stage: Stage, version
 
 
 @pytest.mark.parametrize("undo", [roll_back, abort])
-@pytest.mark.parametrize(("names", "count"), [("ba", 3), ("bcd", 5), ("bc", 20)])
+@pytest.mark.parametrize(("names", "count"), [("ba", 3), ("b", 20)])
 def test_unfinished_renames_are_neither_released_nor_retained(
     stage: Stage, names: str, count: int, undo: Callable[[Stage], None]
 ) -> None:

@@ -72,13 +72,6 @@ def leaves_gap(view: View, service: Service, predecessors: Iterable[Service]) ->
     return bool(served & (rejected - running) if running else served)
 
 
-def is_prepared_early(view: View, service: Service) -> bool:
-    """Return whether a service has proven its tasks, which now only wait for its dependencies."""
-    tasks = view.tasks_of_service(service.id) if service.awaits_dependencies else ()
-    states = {task.status.state for task in tasks if task.is_wanted and task.node_id is not None}
-    return states == {TaskState.READY}
-
-
 def _stops_for(old: Service, service: Service) -> bool:
     is_named = any(new.name == service.name and new.is_stop_first for new in old.list_successors())
     return is_named and old.stack_id == service.stack_id

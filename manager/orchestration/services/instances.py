@@ -52,7 +52,7 @@ def find_dependents(view: View, service: Service, pending: Pending) -> Dependent
         names = tuple(dict.fromkeys((*names, *former)))
     rows = [row for name in names if (row := view.named(Service, name)) and _is_active(row)]
     return Dependents(
-        tuple(row for row in rows if not row.awaits_dependencies),
+        tuple(rows),
         tuple(spec.name for spec in pending.get(service.name, ()))
         if service.update is None
         else (),
@@ -69,8 +69,7 @@ def find_pending(view: View, stack_id: str | None) -> Pending:
     created = {change.name for change in stack.update.services if change.before is None}
     pending: dict[str, list[ServiceSpec]] = {}
     for spec in specs:
-        row = view.named(Service, spec.name)
-        if spec.name in waiting or (row is not None and row.awaits_dependencies):
+        if spec.name in waiting:
             for owner in created.intersection(owners_of(spec)):
                 pending.setdefault(owner, []).append(spec)
     return pending

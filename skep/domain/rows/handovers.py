@@ -64,6 +64,10 @@ class ServiceHandover(Struct, frozen=True, kw_only=True):
         """The part of `released` that the service still serves."""
         return Exposure() if self.is_switched else self.released
 
+    def gives_storage_to(self, new: Successor) -> bool:
+        """Return whether a successor replaces the service as the writer of some storage."""
+        return new.is_heir or (new.is_stop_first and not self.is_pruned)
+
 
 class PlannedHandover(Struct, frozen=True, kw_only=True):
     """A handover between two services, as a deploy or a plan reports it."""

@@ -254,8 +254,6 @@ class Service(Object, frozen=True, kw_only=True):
     """
     handover: ServiceHandover | None = None
     """Set while other services take over its storage, published ports, routes or aliases."""
-    awaits_dependencies: bool = False
-    """Whether its tasks are only prepared, because a handover has created it ahead of its turn."""
     done_revision: int = 0
     """The task revision that is known to run to completion (see `Task.is_done`), or 0."""
     one_off: OneOff | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -11,11 +11,8 @@ import pytest
 
 from skep.domain import fencing
 from skep.domain.filesystems import Filesystem
-from skep.domain.rows.objects import Service, Volume
-from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind
 from skep.manager.api.control.core import services, stacks
-from skep.manager.database.store.core.tables import View
 from skep.manager.operations.recovery.core import reverts
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core import dependencies
@@ -27,6 +24,7 @@ from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.orchestration.volumes import copies, writers
 from skep.manager.workloads.mounts.core import plan
 from skep.manager.workloads.nodes.core import nodes
+from skep.manager.workloads.stacks.core.handover import checks
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.worker.core import agent, start_blockers
 from skep.worker.storage.core import copies as copy_rules
@@ -113,18 +111,6 @@ def _keep_any_slot(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(desired_slots, "_slots_to_keep", ignore_data)
 
 
-def _ignore_unfinished_renames(patch: pytest.MonkeyPatch) -> None:
-    may_inherit = renames._may_inherit
-
-    def only_once(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> bool:
-        is_renaming = any(row.anonymous and len(row.anonymous.services) > 1 for row in volumes)
-        return not is_renaming and may_inherit(view, new, old, volumes)
-
-    patch.setattr(renames, "_may_inherit", only_once)
-    # The deploy would otherwise stop, because it notices the new storage.
-    patch.setattr(plan, "require_confirmation", lambda *_: None)
-
-
 def _inherit_nothing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(renames, "_inherit_volumes", lambda *_, **__: None)
     # The deploy would otherwise stop, because it notices the new storage.
@@ -170,14 +156,13 @@ DATA = {
     "a rename without pruning is rejected": _during_replacement(
         "rename without pruning", SECOND_WRITER, _stub(renames, "find_renames", [])
     ),
-    "a second rename inherits the data": _during_replacement(
-        "second rename during the first", EMPTY_STORAGE, _ignore_unfinished_renames
+    "a second rename is rejected": _during_replacement(
+        "second rename during the first",
+        "a second rename was accepted",
+        _stub(checks, "reject_chains", None),
     ),
     "the successor of an undone rename does not start": _during_replacement(
-        "undone rename", SECOND_WRITER, _stub(renames, "_undo_rename", ())
-    ),
-    "an abandoned successor does not start": _during_replacement(
-        "abandoned rename", EMPTY_STORAGE, _stub(renames, "_undo_rename", ())
+        "undone rename", SECOND_WRITER, _stub(renames, "remove_abandoned_heirs", None)
     ),
     "a new service waits for a removed writer": _during_replacement(
         "creation after a removal", SECOND_WRITER, _stub(writers, "_is_changing", False)

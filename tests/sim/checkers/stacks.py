@@ -53,10 +53,7 @@ class StackChecker:
         assert stack.update is not None, stack
         spec = service.spec
         is_final = spec.mode.is_job or spec.task.run.pre_start or has_writable_storage(spec)
-        if (
-            not (is_final or any(c.keep_on_failure for c in stack.update.services))
-            or service.awaits_dependencies
-        ):
+        if not (is_final or any(c.keep_on_failure for c in stack.update.services)):
             return
         upstream = [service.name]
         for name in upstream:

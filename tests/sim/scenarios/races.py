@@ -10,7 +10,7 @@ from functools import partial
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import replace
 from skep.domain.options.option import with_value
-from skep.domain.spec.service import Fencing, Placement, ServiceSpec
+from skep.domain.spec.service import Fencing
 from tests.sim.cluster.database_stacks import IMMEDIATE_S, Databases
 from tests.sim.cluster.databases import Kind
 from tests.sim.cluster.operator_services import Bad, with_release
@@ -52,25 +52,17 @@ async def _rename_without_pruning(databases: Databases) -> None:
 
 
 async def _rename_twice(databases: Databases) -> None:
-    """Rename twice. The first new service never becomes ready, so the original is still running."""
+    """Try to rename a service whose rename is stuck, and then deploy a fix that keeps the name."""
     await databases.create()
     await databases.deploy(lambda spec: with_release(databases.rename(spec), "next", Bad.IMAGE))
-    await databases.deploy(lambda spec: with_release(databases.rename(spec), "last"))
-
-
-async def _abandon_rename(databases: Databases) -> None:
-    """Rename to an unschedulable service, then rename again so that its volume is taken over."""
-
-    def avoid_home(spec: ServiceSpec) -> ServiceSpec:
-        placement = Placement(constraints=(f"node.hostname != {databases.home.name}",))
-        return replace(databases.rename(spec), task=replace(spec.task, placement=placement))
-
-    databases.keep_only(Kind.ANONYMOUS)
-    await databases.create()
-    task = databases.specs[Kind.ANONYMOUS].task
-    await databases.deploy(avoid_home)
-    databases.home.host.behavior.mean_call_s = 1.0
-    await databases.deploy(lambda spec: replace(databases.rename(spec), task=task))
+    stuck = databases.specs
+    for kind in (kind for kind in stuck if kind is not Kind.NONE):
+        databases.specs = {kind: stuck[kind]}
+        with contextlib.suppress(FailedPrecondition):
+            await databases.deploy(databases.rename)
+            databases.cluster.world.problem("violation: a second rename was accepted")
+    databases.specs = stuck
+    await databases.deploy(partial(with_release, name="last"))
 
 
 async def _undo_rename(databases: Databases) -> None:
@@ -166,7 +158,6 @@ RACES: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "rename without pruning": _rename_without_pruning,
     "second rename during the first": _rename_twice,
     "undone rename": _undo_rename,
-    "abandoned rename": _abandon_rename,
     "rename while scaled up": _rename_while_scaled_up,
     "creation after a removal": _create_after_removal,
     "creation after a removal on a lost node": _create_after_removal_on_lost_node,

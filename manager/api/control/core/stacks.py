@@ -81,12 +81,9 @@ from skep.manager.workloads.stacks.core import (
     stack_updates,
 )
 from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
-from skep.manager.workloads.stacks.core.handover.early import reject_unprovable
+from skep.manager.workloads.stacks.core.handover.checks import reject_deadlocks
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
-from skep.manager.workloads.stacks.core.handover.storage import (
-    reclaim_volumes,
-    reject_circular_handovers,
-)
+from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
 
 
 def deploy_stack(
@@ -178,13 +175,11 @@ class _Deploy:
         tx, request = self._tx, self._request
         handovers: tuple[PlannedHandover, ...] = ()
         with rejections.attempt(tx):
-            if not request.rollback:
-                reject_circular_handovers(tx, request.spec)
             handovers = plan_deploy(tx, self._old, request.spec, self._removed)
             if request.rollback:
                 reclaim_volumes(tx, request.spec)
             else:
-                reject_unprovable(tx, self._old, request.spec)
+                reject_deadlocks(tx, request.spec)
         return handovers
 
     def describe_storage(

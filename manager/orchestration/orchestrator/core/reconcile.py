@@ -310,8 +310,7 @@ def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> No
     """Create the first task of each missing slot."""
     for number, node_id in itertools.islice(desired.missing.items(), CREATED_LIMIT):
         new = snapshot.new_task(number, revision_for_new_slots(snapshot), node_id)
-        is_early = snapshot.service.awaits_dependencies
-        if is_early or any(map(snapshot.must_await_exit, snapshot.blockers(new))):
+        if any(map(snapshot.must_await_exit, snapshot.blockers(new))):
             new = replace(new, desired_state=DesiredState.READY)
         plan.decide().create(new, "slot is empty")
 

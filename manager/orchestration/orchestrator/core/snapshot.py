@@ -382,9 +382,9 @@ class Snapshot:
         return self.is_deferred(new) or bool(self.blockers(new))
 
     def is_deferred(self, new: Task) -> bool:
-        """Return whether a new task waits for its turn in a handover, or for that of its owners."""
+        """Return whether a new task waits for the turn of its owners."""
         instance = self.instances.get(new.slot) if new.owner_task_ids else None
-        return self.service.awaits_dependencies or not (instance is None or instance.may_start)
+        return instance is not None and not instance.may_start
 
     @functools.cached_property
     def _removed_writers(self) -> Sequence[Task]:
@@ -541,7 +541,7 @@ class Snapshot:
         """
         if self.membership is not None and self.awaits_owner(task):
             owners = map(self.read_member, self.membership.upstream)
-            if not any(o.service.awaits_dependencies or o.previous_writers() for o in owners):
+            if not any(o.previous_writers() for o in owners):
                 return False
         prepared = {
             dependent.service_id

@@ -29,7 +29,7 @@ from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
 from skep.manager.orchestration.services.groups import group_of
-from skep.manager.orchestration.services.handovers import is_prepared_early, leaves_gap
+from skep.manager.orchestration.services.handovers import leaves_gap
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
@@ -204,8 +204,7 @@ class DependencyChecker:
 
         Optional dependencies are ignored.
         """
-        # A successor that is created early holds up the others, so it is the one to blame.
-        for change in sorted(self._update.services, key=lambda item: self.has_turn(item.name)):
+        for change in self._update.services:
             status = self.service(change.name)
             is_ignored = self.is_optional(change.name) or self._is_dropped(change)
             if change.is_waiting or is_ignored:
@@ -216,7 +215,7 @@ class DependencyChecker:
                 continue
             if reason := self._failure_reason(change, status):
                 return change.name, reason
-        waiting = (change for change in self._update.services if not self.has_turn(change.name))
+        waiting = (change for change in self._update.services if change.is_waiting)
         return next(filter(None, map(self._failed_dependency, waiting)), None)
 
     def _is_dropped(self, change: ServiceChange) -> bool:
@@ -225,7 +224,7 @@ class DependencyChecker:
 
     def _failure_reason(self, change: ServiceChange, status: ServiceView) -> Text:
         update = status.service.update
-        if is_prepared_early(self._view, status.service) or self._is_outage_tolerated(status):
+        if self._is_outage_tolerated(status):
             return ""
         if self._is_healthy(status):
             if not self.is_rollback and leaves_gap(self._view, status.service, self._predecessors):
@@ -249,7 +248,7 @@ class DependencyChecker:
         failed until its deadline.
         """
         is_awaited = any(
-            dependency.is_required and not self.has_turn(dependency.service)
+            dependency.is_required and self.is_waiting(dependency.service)
             for dependency in self._dependents.get(change.name, ())
         )
         has_restarts = any(problem.restarts for problem in status.problems)
@@ -261,11 +260,6 @@ class DependencyChecker:
         """Return whether the update has yet to apply a service's change."""
         change = self._changes.get(name)
         return change is not None and change.is_waiting
-
-    def has_turn(self, name: str) -> bool:
-        """Return whether a service's change is applied, and no dependency holds its tasks back."""
-        row = self._view.named(Service, name)
-        return not self.is_waiting(name) and not (row is not None and row.awaits_dependencies)
 
     def stuck_reason(self, change: ServiceChange) -> Text:
         """Return why a service's rollback is stuck, or "" if it can still succeed."""
@@ -371,7 +365,7 @@ class DependencyChecker:
         on, condition = dependency.on, dependency.condition
         message = f"waiting for {on} {_NEEDS[condition]}"
         change, status = self._changes.get(on), self.service(on)
-        if not self.has_turn(on):
+        if self.is_waiting(on):
             return message
         if status is None and on in self._absent:
             return self._find_unmet_behind(on)

@@ -38,7 +38,6 @@ from skep.manager.workloads.resources.core.stack_revisions import (
 )
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.handover import early
 from skep.manager.workloads.stacks.core.handover import plan as handover_plan
 from skep.manager.workloads.stacks.core.handover.steps import (
     advance_handovers,
@@ -340,8 +339,6 @@ def continue_rollback(
     changes: list[ServiceChange] = []
     stuck: dict[str, Text] = {}
     for change in update.services:
-        # A rollback does not wait for dependencies.
-        early.set_awaiting(tx, change.name, is_awaiting=False)
         service = tx.named(Service, change.name)
         if reason := checker.retained_failure(change):
             update = _with_retained_failure(tx, stack, update, change.name, reason)

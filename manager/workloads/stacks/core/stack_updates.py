@@ -31,7 +31,6 @@ from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.stacks.core import partial_rollback
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.group_order import list_displaced
-from skep.manager.workloads.stacks.core.handover import early
 from skep.manager.workloads.stacks.core.handover.steps import (
     advance_handovers,
     finish_handovers,
@@ -308,25 +307,21 @@ def _continue_update(
         fail_update(tx, stack, update, *failure)
         return None
     changes: list[ServiceChange] = []
-    released, due = 0, early.find_due(tx, stack, checker)
+    released = 0
     for change in update.services:
         if change.is_waiting and released < RELEASES_LIMIT:
             current = tx.named(Service, change.name)
             reason = checker.wait_reason(change, None if current is None else current.spec)
             change = replace(change, message=reason)
-            if not reason or change.name in due:
+            if not reason:
                 if problem := apply_change(tx, stack, checker.specs, change, new_id):
                     fail_update(tx, stack, update, change.name, problem)
                     return None
                 if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
                     revisions.ignore_budget(tx, row)
-                early.set_awaiting(tx, change.name, is_awaiting=bool(reason))
-                since_ns = due[change.name] if reason else tx.now_ns
-                change = replace(change, is_waiting=False, since_ns=since_ns)
+                change = replace(change, is_waiting=False, since_ns=tx.now_ns)
                 checker.invalidate(change.name)
                 released += 1
-        else:
-            change = early.start_if_due(tx, change, checker)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
     _retire_displaced(tx, changed)

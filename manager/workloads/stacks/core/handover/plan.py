@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_overlap
 from skep.domain.claims import ALL_HOSTS, host_of
-from skep.domain.exposure import combine, find_served, get_declared, subtract
+from skep.domain.exposure import combine, find_served, get_declared, list_takers, subtract
 from skep.domain.groups import find_groups
 from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandover, Successor
 from skep.domain.rows.nodes import Node
@@ -19,7 +19,7 @@ from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.updates import can_overlap, compete_for_node, may_compete
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.stacks.core.handover import storage
+from skep.manager.workloads.stacks.core.handover import checks, storage
 from skep.manager.workloads.stacks.core.handover.steps import is_handover_of
 
 # The topic of all candidates that have routes.
@@ -32,27 +32,29 @@ def plan_deploy(
     """Record the handovers of a deploy that prunes the named services, and return them.
 
     Raises:
-        CallError: A successor would share storage with its predecessor, or is ambiguous.
+        CallError: A successor would share storage with its predecessor, or is ambiguous, or the
+            handovers need more than one deploy.
     """
-    services = _list_services(tx, stack)
-    declared = {item.name for item in spec.services}
+    if stack is None:
+        return ()
+    storage.remove_abandoned_heirs(tx, spec, _list_services(tx, stack), pruned)
+    services, declared = _list_services(tx, stack), {item.name for item in spec.services}
     dropped = [service for service in services if service.name not in declared]
     heirs = storage.apply_renames(tx, spec, storage.find_renames(tx, spec, dropped), pruned)
-    # Undoing a rename removes its successor.
-    planner = _Planner(tx, _list_services(tx, stack), spec, pruned, heirs)
-    handovers = _with_delays(spec, planner.plan())
-    _write(tx, planner.services, handovers)
+    handovers = _with_delays(spec, _Planner(tx, services, spec, pruned, heirs).plan())
+    checks.reject_chains(tx, stack, spec, handovers)
+    checks.reject_storage_exchanges(spec, handovers)
+    _write(tx, services, handovers)
     return tuple(
         PlannedHandover(
             predecessor=name,
             successor=new.name,
             gains=new.gains,
-            has_storage=new.is_heir or (new.is_stop_first and not handover.is_pruned),
+            has_storage=handover.gives_storage_to(new),
             is_stop_first=new.is_stop_first,
         )
         for name, handover in handovers.items()
         for new in handover.successors
-        if new.name in declared
     )
 
 
@@ -71,30 +73,25 @@ def plan_rollback(
     storage.return_locations(tx, spec, [service for service in services if service.name in pruned])
     planned = _Planner(tx, services, spec, pruned, {}).plan()
     services = [service for service in services if not is_handover_of(service, others)]
-    handovers, declared = {}, {item.name for item in spec.services}
+    handovers = {}
     for service in services:
         handover = planned.get(service.name, ServiceHandover())
         if service.name in pruned:
-            # An heir that the rollback removes too will never take over.
-            successors = [new for new in handover.successors if new.name in declared]
+            successors = handover.successors
             if not successors or any(new.is_stop_first for new in successors):
                 continue
             if storage.must_return_storage(tx, spec, service):
                 continue
         else:
-            # An abandoned heir must not start alongside the service that is restored.
-            heirs = (new for new in handover.successors if new.is_heir)
-            gaining = (new for new in handover.successors if not new.gains.is_empty)
-            kept = {new.name: new for new in (*gaining, *heirs)}
-            handover = replace(handover, successors=tuple(kept.values()))
+            kept = (new for new in handover.successors if new.is_heir or not new.gains.is_empty)
+            handover = replace(handover, successors=tuple(kept))
         handovers[service.name] = handover
     _write(tx, services, handovers)
     return handovers.keys() & set(pruned)
 
 
-def _list_services(tx: Transaction, stack: Stack | None) -> list[Service]:
-    rows = () if stack is None else (row for row in tx.all(Service) if row.stack_id == stack.id)
-    return [row for row in rows if not row.is_removing]
+def _list_services(tx: Transaction, stack: Stack) -> list[Service]:
+    return [row for row in tx.all(Service) if row.stack_id == stack.id and not row.is_removing]
 
 
 def _write(
@@ -129,7 +126,7 @@ class _Planner:
         pruned: Collection[str],
         heirs: Mapping[str, tuple[str, ...]],
     ) -> None:
-        self.services = services
+        self._services = services
         self._tx, self._pruned, self._heirs = tx, pruned, heirs
         self._specs = {item.name: item for item in spec.services}
         predecessors = [service for service in services if service.handover]
@@ -150,7 +147,7 @@ class _Planner:
 
     def plan(self) -> dict[str, ServiceHandover]:
         """Return the handover of each service that has one, by name."""
-        handovers = ((service.name, self._plan_service(service)) for service in self.services)
+        handovers = ((service.name, self._plan_service(service)) for service in self._services)
         return {name: handover for name, handover in handovers if handover is not None}
 
     def _plan_service(self, old: Service) -> ServiceHandover | None:
@@ -176,12 +173,13 @@ class _Planner:
             takes_storage = successor.is_heir or (
                 gives_storage and storage.takes_storage(self._tx, new.spec, old, self._specs)
             )
-            if takes_storage or not (gains.is_empty and taken.is_empty) or self._replaces(old, new):
-                is_stop_first = self._is_stop_first(old, new.spec, takes_storage=takes_storage)
+            is_taker = takes_storage or not gains.is_empty or self._replaces(old, new)
+            if is_taker or not taken.is_empty:
+                is_stop_first = is_taker and self._is_stop_first(
+                    old, new.spec, takes_storage=takes_storage
+                )
                 successors.append(replace(successor, is_stop_first=is_stop_first))
                 released.append(taken)
-        names = {successor.name for successor in successors}
-        successors += (Successor(name=heir, is_heir=True) for heir in heirs if heir not in names)
         if not successors and withheld.is_empty:
             return None
         handover = ServiceHandover(
@@ -212,12 +210,11 @@ class _Planner:
 
     def _may_delay(self, old: Service, successors: Sequence[Successor], released: Exposure) -> bool:
         """Return whether a service should keep its previous spec until its successors are ready."""
-        declared = [new for new in successors if new.name in self._specs]
-        if old.name not in self._specs or not declared:
+        if old.name not in self._specs:
             return False
-        if any(new.is_stop_first for new in declared):
+        if any(new.is_stop_first for new in successors):
             return True
-        specs = (self._specs[new.name] for new in declared)
+        specs = (self._specs[new.name] for new in successors)
         return not released.is_empty and not any(
             compete_for_node(old.spec, spec, self._tx.all(Node)) for spec in specs
         )
@@ -297,12 +294,11 @@ def _with_delays(
     for name, handover in handovers.items():
         if not handover.delays_update:
             continue
-        if first := [(new.name, _APPLIED) for new in handover.successors if new.is_stop_first]:
-            # Once one of them has its turn, the other successors are proven early.
-            needed = [s for s in first if (name, _APPLIED) not in _list_prerequisites(waits, [s])]
+        if any(new.is_stop_first for new in handover.successors):
+            needed = [(new.name, _APPLIED) for new in list_takers(handover)]
         else:
             needed = [(new.name, _READY) for new in handover.successors]
-        if not needed or (name, _APPLIED) in _list_prerequisites(waits, needed):
+        if (name, _APPLIED) in _list_prerequisites(waits, needed):
             result[name] = replace(handover, delays_update=False)
         else:
             waits.setdefault((name, _APPLIED), []).extend(needed)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 
 from skep.domain.base import replace
-from skep.domain.exposure import get_declared
+from skep.domain.exposure import get_declared, list_takers
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.nodes import Node
@@ -18,7 +18,7 @@ from skep.manager.orchestration.scheduler.core.requirements import has_capacity
 from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.handover import early, storage
+from skep.manager.workloads.stacks.core.handover import storage
 
 # Per service and network. Each rename adds the address that clients may have resolved before it.
 VIPS_LIMIT = 8
@@ -32,7 +32,7 @@ def advance_handovers(tx: Transaction, stack: Stack, checker: DependencyChecker)
         # An earlier step may have written to the row, because it is also a successor.
         old = tx.named(Service, name)
         assert old is not None, name
-        _advance(tx, stack, old, checker, crowded)
+        _advance(tx, old, checker, crowded)
         checker.invalidate(name)
     for task in (task for tasks in crowded.values() for task in tasks):
         # Its replacement is only prepared, and may therefore use the predecessor's resources.
@@ -53,14 +53,9 @@ def finish_handovers(tx: Transaction, stack: Stack, others: Set[str] = frozenset
         assert old.handover is not None, name
         if old.handover.is_pruned and name not in declared:
             retire(tx, old)
-            continue
-        _pass_on_claims(tx, old)
-        rows = (tx.named(Service, heir) for heir in old.heirs if heir not in declared)
-        # The heir of a reverted rename must not start for as long as it exists.
-        heirs = tuple(Successor(name=row.name, is_heir=True) for row in rows if row is not None)
-        handover = ServiceHandover(successors=heirs) if heirs else None
-        if handover != old.handover:
-            tx.update(replace(old, handover=handover))
+        else:
+            _pass_on_claims(tx, old)
+            tx.update(replace(old, handover=None))
     storage.settle_owners(tx, stack)
 
 
@@ -95,11 +90,7 @@ def _list_predecessors(view: View, stack: Stack) -> list[Service]:
 
 
 def _advance(
-    tx: Transaction,
-    stack: Stack,
-    old: Service,
-    checker: DependencyChecker,
-    crowded: dict[str, list[Task]],
+    tx: Transaction, old: Service, checker: DependencyChecker, crowded: dict[str, list[Task]]
 ) -> None:
     handover = old.handover
     assert handover is not None, old.name
@@ -117,7 +108,7 @@ def _advance(
     is_stop_first = any(new.is_stop_first for new in successors)
     is_switched = _should_switch(tx, old, successors, checker)
     may_stop = is_crowded or (
-        _are_prepared(tx, stack, old, successors, checker) if is_stop_first else is_switched
+        _are_prepared(tx, old, successors, checker) if is_stop_first else is_switched
     )
     has_writer = is_stop_first or any(new.is_heir for new in successors)
     if handover.is_pruned and may_stop and (has_writer or is_crowded):
@@ -157,15 +148,13 @@ def _is_up(view: View, name: str, checker: DependencyChecker) -> bool:
 
 
 def _are_prepared(
-    view: View,
-    stack: Stack,
-    old: Service,
-    successors: Sequence[Successor],
-    checker: DependencyChecker,
+    view: View, old: Service, successors: Sequence[Successor], checker: DependencyChecker
 ) -> bool:
     """Return whether the successors have proven all that they can while the predecessor runs."""
-    waiting = [checker.specs[new.name] for new in successors if checker.is_waiting(new.name)]
-    if not all(early.is_unprovable(view, stack, spec) for spec in waiting):
+    assert old.handover is not None, old.name
+    takers = (checker.specs[new.name] for new in list_takers(old.handover) if new in successors)
+    # A job may be waiting for another successor to run.
+    if any(checker.is_waiting(spec.name) and not spec.mode.is_job for spec in takers):
         return False
     rows = (
         (new, view.named(Service, new.name))
@@ -174,7 +163,7 @@ def _are_prepared(
     )
     present = [(new, row) for new, row in rows if row is not None]
     serving = len({task.slot for task in view.tasks_of_service(old.id) if is_serving(task)})
-    return any(new.is_stop_first and checker.has_turn(new.name) for new, _ in present) and all(
+    return any(new.is_stop_first for new, _ in present) and all(
         _is_prepared(view, row, serving, is_stop_first=new.is_stop_first) for new, row in present
     )
 

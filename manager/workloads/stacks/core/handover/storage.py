@@ -15,7 +15,6 @@ from skep.domain.base import replace
 from skep.domain.rows.objects import AnonymousMount, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import parse_image
-from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.storage import (
     is_anonymous,
@@ -80,43 +79,33 @@ def apply_renames(
     Raises:
         CallError: An old service is not pruned, and both services would write to the storage.
     """
-    applied: list[Rename] = []
+    heirs: dict[str, tuple[str, ...]] = {spec.name: () for spec in stack.services}
     for rename in renames:
         old = rename.old
         if old.name in pruned:
-            names = (*old.heirs, *(earlier.new.name for earlier in applied))
-            is_merge = rename.new.name in names or tx.named(Service, rename.new.name) is not None
-            _inherit_volumes(tx, rename, is_merge=is_merge)
-            applied.append(rename)
+            _inherit_volumes(tx, rename)
+            heirs[old.name] = (*heirs.get(old.name, ()), rename.new.name)
         elif old.name not in stack.omitted and _may_write(old):
             raise failed_precondition(_describe_conflict(rename))
-    affected = (*(spec.name for spec in stack.services), *(rename.old.name for rename in applied))
-    successors = {name: _undo_rename(tx, stack, name, pruned) for name in affected}
-    for rename in applied:
-        successors[rename.old.name] = (*successors.get(rename.old.name, ()), rename.new.name)
-    return successors
+    return heirs
 
 
-def _undo_rename(
-    tx: Transaction, stack: StackSpec, name: str, pruned: Collection[str]
-) -> tuple[str, ...]:
-    """Handle a deploy that drops a service's successors before they have taken over.
+def remove_abandoned_heirs(
+    tx: Transaction, stack: StackSpec, services: Sequence[Service], pruned: Collection[str]
+) -> None:
+    """Remove the heirs that a deploy drops, before they can start next to their predecessors.
 
-    The successors must not start alongside the original service. Pruned successors are removed
-    immediately. The others keep waiting, and their names are returned.
+    Raises:
+        CallError: The deploy does not prune such an heir.
     """
-    old = tx.named(Service, name)
-    declared = {spec.name for spec in stack.services}
-    waiting = []
-    for successor in () if old is None else old.heirs:
-        new = tx.named(Service, successor)
-        if new is None or new.is_removing or successor in declared:
-            continue
-        if successor in pruned:
-            mark_removed(tx, new)
-        else:
-            waiting.append(successor)
-    return tuple(waiting)
+    abandoned = {name for old in services for name in old.heirs} - {s.name for s in stack.services}
+    for heir in (service for service in services if service.name in abandoned):
+        if heir.name not in pruned:
+            raise failed_precondition(
+                f"service {heir.name!r} is waiting to take over storage, but is no longer in the "
+                "stack; to undo the rename, deploy with --prune"
+            )
+        mark_removed(tx, heir)
 
 
 def return_locations(tx: Transaction, stack: StackSpec, dropped: Sequence[Service]) -> None:
@@ -196,7 +185,7 @@ def takes_storage(
     is_unfinished = any(
         item.name == new.name and item.is_stop_first for item in old.list_successors()
     )
-    return write_same_storage(new, old.spec) if is_unfinished else _takes_over(view, new, old.spec)
+    return write_same_storage(new, old.spec) if is_unfinished else takes_over(view, new, old.spec)
 
 
 def is_same_application(new: ServiceSpec, old: ServiceSpec) -> bool:
@@ -206,27 +195,6 @@ def is_same_application(new: ServiceSpec, old: ServiceSpec) -> bool:
     if new.task.engine == PROCESS:
         return new.task.run.command[:1] == old.task.run.command[:1]
     return _has_same_repository(new, old)
-
-
-def reject_circular_handovers(view: View, stack: StackSpec) -> None:
-    """Reject a deploy in which a service hands its storage to one of its dependencies.
-
-    Raises:
-        CallError: The two services would wait for each other forever.
-    """
-    specs = {spec.name: spec for spec in stack.services if writable_storage_of(spec)}
-    for giver in stack.services if specs and stack.dependencies else ():
-        current = view.named(Service, giver.name)
-        if current is None or not writable_storage_of(current.spec):
-            continue
-        dependencies = DependencyGraph(stack.dependencies).find_dependencies(giver.name)
-        for taker in (specs[name] for name in sorted(dependencies & specs.keys())):
-            is_given_up = not write_same_storage(giver, taker)
-            if is_given_up and _takes_over(view, taker, current.spec):
-                raise failed_precondition(
-                    f"service {taker.name!r} takes over storage from {giver.name!r}, which depends "
-                    "on it and would keep writing until then; deploy once without that dependency"
-                )
 
 
 def settle_owners(tx: Transaction, stack: Stack) -> None:
@@ -254,7 +222,7 @@ def _unbind(volume: Volume, names: Container[str], slots: Container[int] | None 
     )
 
 
-def _takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:
+def takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:
     """Return whether this deploy makes a service a new writer of the old spec's storage."""
     current = view.named(Service, new.name)
     is_shared = current is not None and write_same_storage(current.spec, old)
@@ -266,7 +234,7 @@ def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
     if new.mode.is_job is not old.spec.mode.is_job:
         return False
     is_new = view.named(Service, new.name) is None or new.name in old.heirs
-    return is_new or _takes_over(view, new, old.spec)
+    return is_new or takes_over(view, new, old.spec)
 
 
 def _may_write(service: Service) -> bool:
@@ -286,12 +254,8 @@ def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> di
     database on another database's data, and skipping the match would start it with an empty volume.
     """
     similarity: dict[tuple[str, str], tuple[bool, ...]] = {}
-    # Both services of an unfinished rename have the same volumes, so they do not compete for a
-    # successor.
-    owned: dict[str, set[str]] = {}
     for old in dropped:
         volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
-        owned[old.name] = {volume.id for volume in volumes}
         for new in stack.services:
             # Named storage identifies a service's predecessor.
             predecessors = [
@@ -303,12 +267,11 @@ def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> di
     heirs: dict[str, str] = {}
     while similarity:
         best = max(similarity, key=similarity.__getitem__)
-        same_volumes = {pair for pair in similarity if owned[pair[0]] == owned[best[0]]}
-        same_heir = {pair for pair in similarity if pair[1] == best[1]}
-        if tied := [p for p in same_volumes ^ same_heir if similarity[p] == similarity[best]]:
-            raise failed_precondition(_describe_tie([best, *tied]))
-        heirs.update(same_volumes & same_heir)
-        for pair in same_volumes | same_heir:
+        rivals = [pair for pair in similarity if pair[0] == best[0] or pair[1] == best[1]]
+        if len(tied := [pair for pair in rivals if similarity[pair] == similarity[best]]) > 1:
+            raise failed_precondition(_describe_tie(tied))
+        heirs[best[0]] = best[1]
+        for pair in rivals:
             del similarity[pair]
     return heirs
 
@@ -366,16 +329,17 @@ def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
     return bool(first and second) and parse_image(first).name == parse_image(second).name
 
 
-def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None:
+def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
     """Copy the volume locations of the old service's slots to the new service's slots.
 
-    With `is_merge`, the new service exists or has already inherited, and keeps its locations for
-    the slots that the old service does not have. It always keeps its locations in the volumes that
-    the old service has not used, and once it has started as the old service's heir.
+    A service that already exists keeps its locations for the slots that the old one does not have,
+    and all of them once it has started as the heir. Volumes that the old one has not used are
+    left alone.
     """
     old, new = rename.old.name, rename.new.name
-    heir = tx.named(Service, new) if new in rename.old.heirs else None
-    has_started = heir is not None and any(t.healthy_at_ns for t in tx.tasks_of_service(heir.id))
+    heir = tx.named(Service, new)
+    tasks = tx.tasks_of_service(heir.id) if heir and new in rename.old.heirs else ()
+    has_started = any(task.healthy_at_ns for task in tasks)
     inherited = {volume.id for volume in rename.anonymous}
     for volume in tx.all(Volume):
         is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
@@ -384,7 +348,7 @@ def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None
         if has_started and new in volume.ledger.services:
             continue
         slots = {place.slot for place in volume.ledger.bound if place.service_name == old}
-        changed = _unbind(volume, (new,), slots if is_merge or not slots else None)
+        changed = _unbind(volume, (new,), slots if heir or not slots else None)
         changed = ledger.inherit(changed, old, new)
         mount = volume.anonymous
         if mount is not None and volume.id in inherited:

@@ -101,16 +101,16 @@ def list_places(volume: Volume) -> set[tuple[str, int, str]]:
     return places
 
 
-@pytest.mark.parametrize("is_merge", [False, True])
-def test_successor_inherits_locations_and_keeps_its_own_only_in_a_merge(is_merge: bool) -> None:
-    others = {("old", 1, "n1"), ("first", 1, "n2"), ("first", 2, "n3")}
-    volume = make_volume("shop_data", **make_places(*sorted(others), ("new", 3, "n4")))
-    old, first = make_service(OLD), make_service(make_spec("first", DATA))
-    tx = begin(old, first, volume)
-    pairs = [renames.Rename(service, NEW) for service in ((first, old) if is_merge else (old,))]
-    renames.apply_renames(tx, StackSpec(name="shop", services=(NEW,)), pairs, ("old", "first"))
-    inherited = {("new", 1, "n1"), ("new", 2, "n3")} if is_merge else {("new", 1, "n1")}
-    assert list_places(get_volume(tx, "shop_data")) == others | inherited
+@pytest.mark.parametrize("exists", [False, True])
+def test_successor_inherits_locations_and_keeps_its_own_only_if_it_exists(exists: bool) -> None:
+    others, own = {("old", 1, "n1"), ("peer", 1, "n2")}, ("new", 3, "n4")
+    volume = make_volume("shop_data", **make_places(*sorted(others), own))
+    old = make_service(OLD)
+    tx = begin(old, volume, *([make_service(NEW)] if exists else []))
+    stack = StackSpec(name="shop", services=(NEW,))
+    renames.apply_renames(tx, stack, [renames.Rename(old, NEW)], ("old",))
+    kept = {*others, own} if exists else others
+    assert list_places(get_volume(tx, "shop_data")) == {*kept, ("new", 1, "n1")}
 
 
 @pytest.mark.parametrize(
