@@ -306,3 +306,9 @@ def stops_task(code: str) -> bool:
 def test_managers_have_one_way_to_stop_a_task() -> None:
     paths = [path for path in sources("manager") if stops_task((ROOT / path).read_text())]
     assert paths == [Path("manager/orchestration/stops.py")]
+
+
+def test_workers_have_one_way_to_stop_a_task() -> None:
+    issue = re.compile(r"(?<!case )\b(?:StartCall|_call)\(\s*Call\.STOP\b")
+    paths = [path for path in sources("worker") for _ in issue.findall((ROOT / path).read_text())]
+    assert paths == [Path("worker/core/task.py")]

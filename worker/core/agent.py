@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import SECOND_NS, SessionId, TaskId, replace
 from skep.domain.messages.session import Assignment, AssignmentKind, AssignmentSet, LeaderMessage
 from skep.domain.rows.objects import TaskStatus
-from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, order
+from skep.domain.rows.states import TERMINAL, TaskState, order
 from skep.worker.core.assignment_sets import SequenceError, SetAssembler
 from skep.worker.core.dependencies import DeferredCalls
 from skep.worker.core.events import (
@@ -361,9 +361,8 @@ class AgentCore:
                 continue
             if not machine.should_stop:
                 self._changed.add(task_id)
-                machine.stop_reason = f"no response from a leader for {limit_ns / SECOND_NS:g} s"
-                self._collect_effects(at, task_id, machine.set_desired(at, DesiredState.SHUTDOWN))
-            self._collect_effects(at, task_id, machine.stop_now(at))
+            reason = f"no response from a leader for {limit_ns / SECOND_NS:g} s"
+            self._collect_effects(at, task_id, machine.fence(at, reason))
 
     # -------------------------------------------------------------------- saving, reporting
 

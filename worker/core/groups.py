@@ -19,6 +19,7 @@ from skep.domain.groups import can_share_ipc, owner_in, owners_of
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.states import DesiredState
 from skep.worker.core.events import EventTime, TaskEffect
+from skep.worker.core.final_status import Stop, StopCause
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, ExistingTask
 
@@ -76,13 +77,14 @@ class Groups:
         group = machine.group
         for budget_ns in self._list_stop_budgets(machine):
             if not group.is_following or group.is_lower(budget_ns):
-                return machine.follow_owner(at, budget_ns)
+                group.is_following = True
+                return machine.stop(at, Stop(StopCause.OWNER), budget_ns)
         if group.awaits_dependents and not group.has_live_dependents():
             return machine.resume_stop(at)
         # A task that is only being prepared, such as a trial, needs no owners.
         must_start = machine.desired is DesiredState.RUNNING and not machine.may_run
         if must_start and not machine.is_stopping and (error := self._find_violation(machine)):
-            return machine.reject(at, error)
+            return machine.stop(at, Stop(StopCause.UNPREPARED, error))
         return None
 
     def _list_stop_budgets(self, machine: TaskMachine) -> Iterator[int | None]:

@@ -59,8 +59,10 @@ class Membership:
         """Return whether a budget is lower than the current one."""
         return budget_ns is not None and (self.budget_ns is None or budget_ns < self.budget_ns)
 
-    def set_budget(self, now: float, budget_ns: int) -> None:
-        """Divide a time limit between the task and its dependents."""
+    def lower_budget(self, now: float, budget_ns: int) -> None:
+        """Divide a time limit between the task and its dependents, unless it has a lower one."""
+        if not self.is_lower(budget_ns):
+            return
         self.budget_ns = budget_ns
         self.grace_limit_ns = budget_ns // 2 if self.has_live_dependents() else budget_ns
         wait_s = self.grace_limit_ns / SECOND_NS + KILL_WAIT_S if budget_ns else 0.0

@@ -3,6 +3,9 @@
 The state machine is level-triggered. After every event, `_advance` inspects the task's state, its
 desired state and the calls in progress, and takes the next step. Each step is validated against the
 table of legal transitions. A task is started only once: if its engine loses it, it fails.
+
+Every stop begins in `_request_stop`, and has the same steps: wait (for connections to drain, or for
+an unhealthy task's turn), stop the dependents, run the `pre_stop` hooks, and send the signal.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from skep.domain.rows.states import (
     desired_order,
     order,
 )
+from skep.domain.spec.stopping import StopPolicy
 from skep.domain.tasktext import Text, join_text
 from skep.worker.core import addresses, listening, stopping
 from skep.worker.core.calls import CHECK_CALLS, Calls
@@ -88,8 +92,8 @@ EXIT_POLL_PERIOD_S = 1.0
 class TaskMachine:
     """The state machine of one task. Call `start` once, then `step` for each event.
 
-    `blocker` returns the reason why the task cannot start yet, or "". `stop_reason` is set when the
-    agent stops the task on its own initiative.
+    `blocker` returns the reason why the task cannot start yet, or "". `stop_reason` is set if the
+    task was fenced while it was still desired.
     """
 
     def __init__(
@@ -121,6 +125,7 @@ class TaskMachine:
         self._unhealthy_at: float | None = None
         """When the task became unhealthy, for as long as it awaits its kill."""
         self._signaled_at: float | None = None
+        self._signaled_policy: StopPolicy | None = None
         self._exit: Exit | None = None
         self._program: Started | None = None
         self._listen_since: float | None = None
@@ -179,7 +184,7 @@ class TaskMachine:
         if self.is_finished:
             # A task that never started may still be connected to networks.
             if existing is not None and existing.exit is None:
-                self._call(Call.STOP)
+                self._continue_stop(at)
         elif existing is not None and existing.started is not None:
             self._adopt(at, existing, existing.started)
         else:
@@ -237,7 +242,7 @@ class TaskMachine:
         if updated != self.assignment:
             previous, self.assignment = self.assignment, updated
             if Call.STOP in self._calls.busy:
-                self._effects.append(StartCall(Call.STOP, self.group.limit_grace(updated)))
+                self._continue_stop(at)
             for call, timeout_s in _TIMEOUTS_S.items():
                 if call in self._calls.busy or {call, Call.STOP} <= self._calls.due.keys():
                     extension_s = timeout_s(updated) - timeout_s(previous)
@@ -272,58 +277,27 @@ class TaskMachine:
         self._is_drained = True
         return self._flush(at)
 
-    def stop_now(self, at: EventTime) -> list[TaskEffect]:
-        """Finish an in-progress stop immediately, skipping the drain period and hooks."""
-        if self._stop is not None and not self.is_finished:
-            self._hooks_done.add(Call.PRE_STOP)
-            self._unhealthy_at = None
-            if self.group.has_live_dependents():
-                # The managers do not wait for the dependents' grace periods.
-                self._stop_within(at, self.assignment.spec.task.run.stop_grace_ns)
-            else:
-                self._call(Call.STOP)
+    def stop(self, at: EventTime, stop: Stop, budget_ns: int | None = None) -> list[TaskEffect]:
+        """Stop the task whatever its desired state; see `_request_stop`."""
+        self._request_stop(at, stop, budget_ns)
         return self._flush(at)
 
-    def follow_owner(self, at: EventTime, budget_ns: int | None) -> list[TaskEffect]:
-        """Stop a dependent because of its owner, and kill it after `budget_ns` at the latest."""
-        self.group.is_following = True
-        is_underway = self._stop is not None and self._unhealthy_at is None
-        self._stop = self._stop or Stop(StopCause.OWNER)
-        if budget_ns is not None:
-            self._stop_within(at, budget_ns)
-        elif not is_underway:
-            self._stop_process(at)
-        return self._flush(at)
+    def fence(self, at: EventTime, reason: str) -> list[TaskEffect]:
+        """Stop the task within its grace period, after which the managers may replace it."""
+        if not self.should_stop:
+            self.stop_reason = reason
+        self._request_stop(at, Stop(StopCause.WANTED), self.assignment.spec.task.run.stop_grace_ns)
+        return self.set_desired(at, DesiredState.SHUTDOWN)
 
     def resume_stop(self, at: EventTime) -> list[TaskEffect]:
         """Continue stopping an owner whose dependents have exited."""
-        self._stop_process(at)
+        self._continue_stop(at)
         return self._flush(at)
-
-    def reject(self, at: EventTime, reason: str) -> list[TaskEffect]:
-        """Reject a task that has not started."""
-        self._stop = Stop(StopCause.UNPREPARED, reason)
-        self._stop_process(at)
-        return self._flush(at)
-
-    def _stop_within(self, at: EventTime, budget_ns: int) -> None:
-        """Stop the task and its dependents within a time limit, without hooks or draining."""
-        if not self.group.is_lower(budget_ns):
-            return
-        self.group.set_budget(at.now, budget_ns)
-        self._hooks_done.add(Call.PRE_STOP)
-        self._unhealthy_at = None
-        if Call.STOP in self._calls.busy:
-            self._effects.append(StartCall(Call.STOP, self.group.limit_grace(self.assignment)))
-        elif self.group.evict(at.now):
-            self._schedule(at, Call.STOP, self.group.signal_at - at.now)
-        else:
-            self._call(Call.STOP)
 
     def fail(self, at: EventTime, reason: str) -> list[TaskEffect]:
         """Stop a starting or running task with an error, so that it is replaced."""
         if self.status.state in (TaskState.STARTING, TaskState.RUNNING):
-            self._abort(at, reason)
+            self._request_stop(at, Stop(StopCause.UNABLE, reason))
         return self._flush(at)
 
     def record_oom_kills(self, at: EventTime, count: int) -> list[TaskEffect]:
@@ -349,14 +323,6 @@ class TaskMachine:
             self._change_status(self._checks.expire(call, self.status))
         return self._flush(at)
 
-    def _abort(self, at: EventTime, reason: str) -> None:
-        if self._stop is None:
-            self._trace(at, f"cannot continue: {reason}")
-            self._stop = Stop(StopCause.UNABLE, reason)
-            self._stop_process(at)
-        elif self._unhealthy_at is not None:
-            self._stop_process(at)
-
     def acknowledge(self, at: EventTime) -> list[TaskEffect]:
         """Record that the leader has committed the task's latest status."""
         self._is_acknowledged = True
@@ -369,17 +335,12 @@ class TaskMachine:
         # it.
         if self._is_unneeded() and not (self.is_forgotten or self._calls.are_pending):
             self._call(Call.REMOVE)
-        if self._signaled_at is None and Call.STOP in self._calls.busy:
-            self._signaled_at = at.now
         effects, self._effects = self._effects, []
         return effects
 
     def _advance(self, at: EventTime) -> None:
-        if self._stop is None and self.should_stop:
-            self._start_stopping(at)
-            return
-        if self._unhealthy_at is not None and self.should_stop:
-            self._stop_process(at)
+        if self.should_stop:
+            self._request_stop(at, Stop(StopCause.WANTED))
         if self._stop is not None or self._calls.are_pending:
             return
         match self.status.state:
@@ -412,23 +373,6 @@ class TaskMachine:
         if not self._run_hooks(Call.PRE_START):
             self._call(Call.START)
 
-    def _stop_process(self, at: EventTime) -> None:
-        """Stop the process, first running the `pre_stop` hooks if it is still running.
-
-        The hooks run only once, and are skipped if the managers are about to replace the task on
-        another node. An owner first waits for its dependents to exit.
-        """
-        self._unhealthy_at = None
-        if self.group.evict(at.now):
-            return
-        if Call.PRE_STOP in self._calls.busy:
-            self._warning = PRE_STOP_TIMEOUT_MESSAGE
-        may_wait = Call.WAIT in self._calls.busy and not self.stop_reason
-        if may_wait and self._run_hooks(Call.PRE_STOP):
-            self._schedule(at, Call.STOP, limit_s(Call.PRE_STOP, self.assignment))
-        else:
-            self._call(Call.STOP)
-
     def _run_hooks(self, call: Call) -> bool:
         """Start the hooks for a lifecycle phase.
 
@@ -441,18 +385,64 @@ class TaskMachine:
         self._call(call)
         return True
 
-    def _start_stopping(self, at: EventTime) -> None:
-        self._stop = Stop(StopCause.WANTED)
-        self._calls.due.pop(Call.PROBE, None)
-        self._calls.due.pop(Call.READY_PROBE, None)
-        is_early = order(self.status.state) < order(TaskState.PREPARING)
+    def _request_stop(self, at: EventTime, stop: Stop, budget_ns: int | None = None) -> None:
+        """Stop the task. The first cause determines its final status.
+
+        With `budget_ns`, it and its dependents are killed within that time, without draining or
+        hooks. An unhealthy task that has a second cause no longer waits for its turn.
+        """
+        is_first = self._stop is None
+        if is_first:
+            self._stop = stop
+            self._trace(at, f"stopping: {stop.cause.value} {stop.error}")
+            self._calls.due.pop(Call.PROBE, None)
+            self._calls.due.pop(Call.READY_PROBE, None)
+        if budget_ns is not None:
+            self.group.lower_budget(at.now, budget_ns)
+            self._continue_stop(at)
+        elif is_first:
+            self._start_stopping(at, stop.cause)
+        elif self._unhealthy_at is not None:
+            self._continue_stop(at)
+
+    def _start_stopping(self, at: EventTime, cause: StopCause) -> None:
+        """Start the wait that a cause allows, if any."""
+        state, is_wanted = self.status.state, cause is StopCause.WANTED
+        is_early = order(state) < order(TaskState.PREPARING)
+        # A task that was adopted as unhealthy has no checks. If it waited again after each restart
+        # of the agent, it might never be killed.
+        is_staggered = self.assignment.staggers_kills and self._checks.health is not None
         # After an agent crash, the task may be further along than its saved status shows.
-        if is_early and not (self._calls.busy or self._is_existing):
+        if is_wanted and is_early and not (self._calls.busy or self._is_existing):
             self._finish(at, NEVER_STARTED)
-        elif not self.is_dropped and stopping.has_clients(self.assignment, self.status.state):
+        elif is_wanted and not self.is_dropped and stopping.has_clients(self.assignment, state):
             self._schedule(at, Call.DRAIN, 0.0 if self._is_drained else stopping.DRAIN_DEADLINE_S)
+        elif cause is StopCause.UNHEALTHY and is_staggered and self.status.is_up:
+            self._unhealthy_at = at.now
+            self._schedule_kill(at, self.assignment.task)
         else:
-            self._stop_process(at)
+            self._continue_stop(at)
+
+    def _continue_stop(self, at: EventTime) -> None:
+        """Take the next step after the wait. A signal in progress only gets a changed policy."""
+        self._unhealthy_at = None
+        has_budget = self.group.budget_ns is not None
+        if not self.is_finished and self.group.evict(at.now):
+            if has_budget:
+                self._schedule(at, Call.STOP, self.group.signal_at - at.now)
+            return
+        if Call.PRE_STOP in self._calls.busy and not has_budget:
+            self._warning = PRE_STOP_TIMEOUT_MESSAGE
+        if self._signaled_at is None:
+            if Call.WAIT in self._calls.busy and not has_budget and self._run_hooks(Call.PRE_STOP):
+                self._schedule(at, Call.STOP, limit_s(Call.PRE_STOP, self.assignment))
+                return
+            self._signaled_at = at.now
+        assignment = self.group.limit_grace(self.assignment)
+        policy = stopping.policy_of(assignment)
+        if self._calls.start(Call.STOP) or policy != self._signaled_policy:
+            self._signaled_policy = policy
+            self._effects.append(StartCall(Call.STOP, assignment))
 
     def _is_unneeded(self) -> bool:
         is_reported = self.is_dropped or self._is_acknowledged
@@ -478,7 +468,7 @@ class TaskMachine:
             case Call.DRAIN:
                 self._became_idle(at)
             case Call.PRE_STOP:
-                self._call(Call.STOP)
+                self._continue_stop(at)
             case Call.STOP if Call.WAIT not in self._calls.busy:
                 self._handle_exit(at, self._exit)
             case Call.REMOVE:
@@ -490,7 +480,7 @@ class TaskMachine:
         if not self._is_drained and stopping.is_routed(self.assignment):
             self._schedule(at, Call.DRAIN, stopping.RECHECK_PERIOD_S)
         else:
-            self._stop_process(at)
+            self._continue_stop(at)
 
     def _progressed(self, event: PrepareProgressed | DrainProgressed) -> None:
         if isinstance(event, DrainProgressed):
@@ -543,8 +533,7 @@ class TaskMachine:
             # task is finished.
             why = _STOP_CAUSE_BY_CALL.get(call, StopCause.BROKEN)
             why = StopCause.UNATTEMPTED if failure.is_unattempted else why
-            self._stop = Stop(why, error, failure.cause)
-            self._stop_process(at)
+            self._request_stop(at, Stop(why, error, failure.cause))
 
     def _started(self, at: EventTime, started: Started) -> None:
         if self.is_finished:
@@ -556,8 +545,7 @@ class TaskMachine:
         if self.status.reason is TaskReason.BLOCKED:
             self._update_status(reason=TaskReason.IN_PROGRESS, message="")
         if not self.status.is_healthy:
-            # The previous agent was about to kill it. Waiting again could postpone that forever.
-            self._kill_unhealthy(at, may_wait=False)
+            self._kill_unhealthy(at)  # The previous agent was about to kill it.
             return
         if self._checks.start_leader_check(self.assignment, self.status, at.now):
             self._schedule(at, Call.LEADER_PROBE, 0.0)
@@ -617,7 +605,7 @@ class TaskMachine:
             return
         status = listening.record_state(policy, self.status, state, age_s)
         if error := listening.find_failure(policy, status, state, age_s):
-            self._abort(at, error)
+            self._request_stop(at, Stop(StopCause.UNABLE, error))
         else:
             self._apply_listening(at, status)
 
@@ -662,7 +650,7 @@ class TaskMachine:
             self._update_status(written_file=result.written_file)
         self._change_status(self._checks.record_result(call, output, self.status, at.now))
         if call is Call.PROBE and not self.status.is_healthy and output is not None:
-            self._kill_unhealthy(at, may_wait=self.assignment.staggers_kills)
+            self._kill_unhealthy(at)
         elif call is not Call.LEADER_PROBE and self._checks.are_passing:
             self._become_running(at, TaskReason.HEALTHY)
         self._schedule_check(at, call)
@@ -681,17 +669,10 @@ class TaskMachine:
         if is_needed and Call.STOP_PROBE not in self._calls.busy:
             self._schedule(at, Call.STOP_PROBE, delay_s)
 
-    def _kill_unhealthy(self, at: EventTime, *, may_wait: bool) -> None:
-        """Stop an unhealthy task. A task that is up first waits for its turn."""
+    def _kill_unhealthy(self, at: EventTime) -> None:
         output = self.status.message
-        self._stop = Stop(
-            StopCause.UNHEALTHY, "unhealthy: " + output, classify_health_failure(output)
-        )
-        if may_wait and self.status.is_up:
-            self._unhealthy_at = at.now
-            self._schedule_kill(at, self.assignment.task)
-        else:
-            self._stop_process(at)
+        cause = classify_health_failure(output)
+        self._request_stop(at, Stop(StopCause.UNHEALTHY, "unhealthy: " + output, cause))
 
     def _schedule_kill(self, at: EventTime, task: Task) -> None:
         if self._unhealthy_at is not None and not self.is_finished:
@@ -716,7 +697,7 @@ class TaskMachine:
             case Call.START:
                 self._start(at)
             case Call.STOP:
-                self._stop_process(at)
+                self._continue_stop(at)
             case Call.WATCH_PORTS:
                 self._watch_ports(at)
             case Call.STOP_PROBE:
@@ -790,9 +771,10 @@ class TaskMachine:
         if existing.exit is None:
             self._started(at, started)
             if existing.problem:
-                self._abort(at, existing.problem)
+                self._request_stop(at, Stop(StopCause.UNABLE, existing.problem))
             elif (origin := self.assignment.task.origin) is not None and origin.is_attached:
-                self._abort(at, "lost its client because the node's agent was restarted")
+                error = "lost its client because the node's agent was restarted"
+                self._request_stop(at, Stop(StopCause.UNABLE, error))
             return
         awaits_readiness = (
             self.assignment.spec.task.run.ready_check and not self.assignment.task.run
@@ -839,8 +821,6 @@ class TaskMachine:
             assignment = addresses.without_pull(self.assignment) if is_repeated else self.assignment
             if call is Call.PREPARE:
                 assignment = self.group.start_preparing(assignment)
-            elif call is Call.STOP:
-                assignment = self.group.limit_grace(assignment)
             self._effects.append(StartCall(call, assignment, check, retained, is_repeated))
 
     def _schedule(self, at: EventTime, call: Call, delay_s: float) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -22,7 +21,7 @@ from skep.netproxy.network.dead_nodes import DeadNodeProber
 from skep.netproxy.network.saved import load_attachments
 from skep.worker.core import stopping
 from skep.worker.core.events import EventTime
-from skep.worker.core.final_status import NEVER_STARTED
+from skep.worker.core.final_status import NEVER_STARTED, StopCause
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.network import TaskNetwork
 
@@ -97,13 +96,17 @@ def ignore_unreadable_attachments(patch: pytest.MonkeyPatch) -> None:
 
 def skip_preparation_cleanup(patch: pytest.MonkeyPatch) -> None:
     """Forget a task that never started, without undoing its preparation."""
-    start_stopping: Callable[[TaskMachine, EventTime], None] = TaskMachine._start_stopping
+    start_stopping = TaskMachine._start_stopping
 
-    def finish_immediately(self: TaskMachine, at: EventTime) -> None:
-        if self.status.state.value == "ready" and not self._calls.busy:
+    def finish_immediately(self: TaskMachine, at: EventTime, cause: StopCause) -> None:
+        if (
+            cause is StopCause.WANTED
+            and self.status.state.value == "ready"
+            and not self._calls.busy
+        ):
             self._finish(at, NEVER_STARTED)
         else:
-            start_stopping(self, at)
+            start_stopping(self, at, cause)
 
     patch.setattr(TaskMachine, "_start_stopping", finish_immediately)
 

@@ -340,3 +340,23 @@ def test_dependent_waits_for_an_owner_that_can_share_its_ipc_namespace() -> None
     node.done(Call.PREPARE, "reader")
     assert node.called(Call.START) == []
     assert "to be updated: its IPC namespace is private" in node.status("reader").message
+
+
+def with_fencing(assigned: Assignment, grace_ns: int = GRACE_NS) -> Assignment:
+    run = replace(assigned.spec.task.run, stop_grace_ns=grace_ns)
+    spec = replace(assigned.spec.task, run=run, stop_after_disconnect_ns=30 * SECOND_NS)
+    return replace(assigned, spec=replace(assigned.spec, task=spec))
+
+
+def test_new_stop_policy_does_not_extend_fencing() -> None:
+    node = running(with_fencing(VPN))
+    node.silent(30)
+    node.change(with_fencing(VPN, 10 * GRACE_NS))
+    assert node.grace_ns("vpn") == GRACE_NS
+
+
+def test_dependent_of_a_fenced_owner_does_not_start_its_hook() -> None:
+    hook = {"pre_stop": (Hook(command=("down",)),)}
+    node = running(with_fencing(VPN), member("app", "vpn", run=hook, network_mode="service:vpn"))
+    node.silent(30)
+    assert (node.called(Call.PRE_STOP), node.called(Call.STOP)) == ([], ["app"])

@@ -198,15 +198,16 @@ def test_unhealthy_task_runs_pre_stop_hooks() -> None:
 def test_urgent_stop_skips_pre_stop_hooks() -> None:
     task = running_task(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
-    assert task.machine.stop_now(at(1.0)) == [task.call(Call.STOP)]
+    assert task.machine.fence(at(1.0), "no leader") == [task.call(Call.STOP)]
     task.failed(Call.STOP, "busy", 1.0, is_retryable=True)
     assert task.due(Call.STOP, 1.5) == [task.call(Call.STOP)]
 
 
 def test_task_that_may_have_been_replaced_skips_pre_stop_hooks() -> None:
     task = running_task(pre_stop=HOOK)
-    task.machine.stop_reason = "no response from a leader"
-    assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
+    stop = task.call(Call.STOP)
+    assert task.machine.fence(at(0.0), "no leader") == [stop]
+    assert task.machine.should_stop
 
 
 # ----------------------------------------------------------------------------- agent restart
@@ -222,3 +223,11 @@ def test_interrupted_hooks_are_resumed() -> None:
     assert task.begin(existing=engine_task) == [task.call(Call.WAIT), task.call(Call.POST_START)]
     task = task_with(post_start=HOOK, state=S.RUNNING)
     assert task.begin(existing=engine_task) == [task.call(Call.WAIT)]
+
+
+def test_hook_that_is_added_after_the_stop_signal_does_not_run() -> None:
+    task = running_task()
+    task.want(DesiredState.SHUTDOWN)
+    task.machine.assign(at(0.5), task_with(pre_stop=HOOK).machine.assignment)
+    task.failed(Call.STOP, "busy", 1.0, is_retryable=True)
+    assert task.due(Call.STOP, 1.5) == [task.call(Call.STOP)]
