@@ -311,8 +311,7 @@ class _RunReconciler:
         if is_failure and self._uses_default_backoff:
             at_ns = max(at_ns or 0, self.snapshot.now_ns + (INITIAL_BACKOFF_NS << old.attempt))
         decision = plan.decide()
-        if old.is_wanted:
-            decision.stop(old, f"terminated: {old.status.state.value}")
+        decision.stop(old, f"terminated: {old.status.state.value}")
         new = self._new_task(old.slot, old.pinned_node_id)
         new = replace(new, attempt=attempt, start_at_ns=at_ns)
         if at_ns is not None:

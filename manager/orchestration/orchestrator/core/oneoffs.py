@@ -37,8 +37,7 @@ def reconcile_one_off(snapshot: Snapshot) -> Plan:
         if _has_passed(snapshot, one_off.finished_at_ns + RETENTION_NS, plan):
             plan.one_off = replace(service, is_removing=True)
     elif task.is_terminal or not (task.is_wanted or snapshot.is_alive(task)):
-        if task.is_wanted:
-            plan.decide().stop(task, "the run has finished")
+        plan.decide().stop(task, "the run has finished")
         failure = one_off.failure or ("" if task.is_terminal else _loss_failure(snapshot, task))
         finished = replace(one_off, failure=failure, finished_at_ns=snapshot.now_ns)
         plan.one_off = replace(_without_resources(service), one_off=finished)

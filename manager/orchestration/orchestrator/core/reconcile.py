@@ -450,8 +450,7 @@ def _replace_terminated(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
         plan.recheck(old.start_at_ns)
         return
     decision = plan.decide()
-    if old.is_wanted:
-        decision.stop(old, f"terminated: {old.status.state.value}")
+    decision.stop(old, f"terminated: {old.status.state.value}")
     if new is None:
         decision.notes.append(f"task={old.id} slot={old.name} why=restart policy exhausted")
         return

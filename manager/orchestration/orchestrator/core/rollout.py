@@ -482,9 +482,8 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
     candidates = (task for task in reversed(slot.tasks) if _is_serving(snapshot, task))
     serving = max(candidates, key=may_serve, default=None)
     for task in reversed(slot.tasks):
-        if task.is_wanted and task is not serving:
-            reason = f"replaced by revision {target}"
-            decision.stop(task, reason)
+        if task is not serving:
+            decision.stop(task, f"replaced by revision {target}")
     new = snapshot.new_task(slot.number, target, slot.current.pinned_node_id)
     is_stop_first = effective_order(snapshot, policy) is UpdateOrder.STOP_FIRST
     is_waiting = (
