@@ -65,8 +65,7 @@ INTERNAL: Mapping[str, str] = {
     ),
     # Releases.
     "UpdateStatus": (
-        "rollback_spec is_proven may_stop_first ignores_budget is_superseded retired_revisions "
-        "failing_dependents"
+        "is_proven may_stop_first ignores_budget is_superseded retired_revisions failing_dependents"
     ),
     "CanaryStatus": "bucket_order resumed_at_ns",
     "CanaryAnalysis": (
@@ -76,20 +75,13 @@ INTERNAL: Mapping[str, str] = {
     "RevisionTally": "latencies by_bucket successes_by_bucket",
     "Revision": "predecessor predecessor_outcome principal spec_author listeners",
     "Stack": (
-        "retired_revision suspended_update host_paths unreleased leaving down_revision "
-        "removed_images failed_images"
+        "retired_revision last_deploy host_paths leaving down_revision removed_images failed_images"
     ),
-    "StackUpdate": (
-        "prune removed_writers restorable is_restart kept interrupted_revision rollback_message "
-        "resumed_at_ns absent"
-    ),
-    "ServiceChange": (
-        "before keep_on_failure is_restarted is_retained ignores_budget replicas_before"
-    ),
-    "ReleaseWatch": "migrations suspect confirms_at_ns release",
+    "StackUpdate": ("keep_on_failure prune kept resumed_at_ns absent"),
+    "ServiceChange": ("before is_restarted is_retained ignores_budget"),
+    "ReleaseWatch": "migrations suspect confirms_at_ns can_act",
     "StackRevision": (
-        "predecessor is_checked principals undoes released replaces removed is_unfinished skipped "
-        "is_from_docker_api file_versions"
+        "predecessor is_checked principals undoes removed skipped is_from_docker_api file_versions"
     ),
     "GitSource": (
         "owner_created_at_ns confirmed_commit poll_requested_at_ns release_outcome "

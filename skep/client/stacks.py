@@ -55,7 +55,7 @@ from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import ErrorKind, OperationError, Rejected
-from skep.explain.stacks import missing_revision, no_rollback_target
+from skep.explain.stacks import missing_revision
 
 if TYPE_CHECKING:
     from skep.client.adapters.stackfiles import Sources
@@ -716,12 +716,10 @@ class Stacks(StackLifecycle):
             response = await cluster.stacks.rollback("shop")
             await cluster.stacks.wait("shop", revision=response.stack.revision, timeout_s=300)
         """
-        from skep.domain.undo import default_rollback_target
 
         revisions = await self.history(ref)
         undo_from = 0 if revision is not None else undo_from or revisions[0].number
-        if revision is None and (revision := default_rollback_target(revisions)) is None:
-            raise NotFound(no_rollback_target(ref, revisions))
+        revision = await self._find_rollback_target(ref) if revision is None else revision
         for row in revisions:
             if row.number == revision:
                 request = DeployStackRequest(
@@ -741,6 +739,12 @@ class Stacks(StackLifecycle):
                 )
                 return await self._caller.call("DeployStack", request, DeployStackResponse)
         raise NotFound(missing_revision(ref, revision, revisions, await self.service_history(ref)))
+
+    async def _find_rollback_target(self, ref: str) -> int:
+        request = ListStackRevisionsRequest(stack=ref, undo=True)
+        return (
+            await self._caller.call("ListStackRevisions", request, ListStackRevisionsResponse)
+        ).restores
 
     async def list_downgrades(self, ref: str, revision: int | None = None) -> tuple[str, ...]:
         """List the services that would require `force` to roll back.

@@ -65,16 +65,8 @@ class StackWaiter:
         stack, update, held_s = view.stack, view.stack.update, now - self._verdict_since
         if view.verdict is StackVerdict.REMOVED:
             raise self.removed_error(stack.name)
-        if self._revision is not None and stackstatus.is_superseded(stack, self._revision):
-            if stack.complete_revision == self._revision:
-                return True
-            raise Superseded(
-                f"{stack.name}: revision {self._revision} was superseded by revision "
-                f"{stack.revision}",
-                view.services,
-            )
-        if update and update.rollback_message and update.interrupted_revision == self._revision:
-            raise RolledBack(f"{stack.name}: {update.rollback_message}", view.services)
+        if self._revision is not None and _has_finished_alone(view, self._revision):
+            return True
         if view.awaiting_promotion:
             _reject_paused_canaries(view)
             return True
@@ -130,6 +122,25 @@ class StackWaiter:
         if self.view.verdict in _ERRORS:
             return _service_failure(self.view)
         return timeout_error(self.view, timeout_s)
+
+
+def _has_finished_alone(view: StackView, revision: int) -> bool:
+    """Return whether a deploy has succeeded while the stack's status is about another release.
+
+    Raises:
+        WaitError: It has been superseded or rolled back instead.
+    """
+    stack, update, deploy = view.stack, view.stack.update, view.stack.last_deploy
+    if stackstatus.is_superseded(stack, revision):
+        if stack.complete_revision == revision:
+            return True
+        message = f"{stack.name}: revision {revision} was superseded by revision {stack.revision}"
+        raise Superseded(message, view.services)
+    if update is None or deploy is None or deploy.revision != revision:
+        return False
+    if deploy.rollback_message and not update.state.is_rollback:
+        raise RolledBack(f"{stack.name}: {deploy.rollback_message}", view.services)
+    return deploy.is_partial and deploy.is_committed and update.revision != revision
 
 
 def is_finishing(view: StackView) -> bool:

@@ -51,3 +51,8 @@ def resolve_revision(
             return row
     earlier = (row for row in rows if row.number < number)
     return next((r for r in earlier if any(is_same_definition(r.spec, s) for s in specs)), None)
+
+
+def by_name(specs: Iterable[ServiceSpec]) -> dict[str, ServiceSpec]:
+    """Index service specs by name."""
+    return {spec.name: spec for spec in specs}

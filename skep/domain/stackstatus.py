@@ -123,12 +123,8 @@ def is_superseded(stack: Stack, revision: int) -> bool:
 
     An automatic rollback does not count as a later deploy.
     """
-    update = stack.update
-    is_rolled_back = update is not None and (
-        update.interrupted_revision == revision
-        or (update.state.is_rollback and update.revision == revision)
-    )
-    return stack.revision != revision and not is_rolled_back
+    deploy = stack.last_deploy
+    return stack.revision != revision and (deploy is None or deploy.revision != revision)
 
 
 def desired_revision(stack: Stack, view: ServiceView) -> int:

@@ -189,8 +189,8 @@ def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Obs
         case _:
             return []
     findings = [Observation(subject="update", message=what, advice=advice)]
-    if update.rollback_message and update.state.is_on_trial:
-        findings.append(Observation(subject="rollback", message=str(update.rollback_message)))
+    if (deploy := stack.last_deploy) and deploy.rollback_message and update.state.is_on_trial:
+        findings.append(Observation(subject="rollback", message=str(deploy.rollback_message)))
     if partial is not None:
         advice = f"to {effect}, if the earlier version can read the data: " + rollback
         findings.append(Observation(subject="storage", message=str(partial.message), advice=advice))

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from skep.domain.messages.control import (
     ServiceView,
@@ -22,9 +21,6 @@ from skep.domain.tasktext import Text, join_text
 from skep.explain import failing_requests, state
 from skep.explain.sleep import find_wake_blocker
 from skep.explain.text import join_names
-
-if TYPE_CHECKING:
-    from skep.domain.undo import Undo
 
 # The color class and the title of each status.
 _STATUSES = {
@@ -215,14 +211,13 @@ def missing_revision(
     return f"revision {number} of stack {name!r} not found; available revisions: {numbers}"
 
 
-def describe_inseparable(name: str, undo: Undo, conflicts: Mapping[str, str]) -> str:
-    """Explain why a deploy of a stack cannot be undone on its own, and what to do instead."""
-    base = undo.base.number
-    return (
-        f"revision {max(undo.deploys, default=base)} cannot be undone without undoing a later "
-        f"change: {'; '.join(conflicts.values())}; deploy the stack file with the changes that you "
-        f"want to keep, or undo the later changes too: skep rollback -p {name} --to {base}"
+def describe_rollback(update: StackUpdate) -> Text:
+    """Return the message of an automatic rollback."""
+    kept = describe_kept(update.kept) + ("," if update.kept else "")
+    message = f"rolled back to revision {update.base_revision}{kept} because " + describe_cause(
+        update
     )
+    return "partially " + message + "; " + update.partial.message if update.partial else message
 
 
 def suggest_rollback(stack: Stack) -> tuple[int, str] | None:

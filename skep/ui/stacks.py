@@ -27,7 +27,6 @@ from skep.domain.options.option import with_value
 from skep.domain.project import below, contains, lineage
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath
-from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.explain import diff as differ
 from skep.explain.stacks import (
@@ -279,7 +278,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     specs = {row.number: row.spec for row in history}
     target = optional_int(params, "revision") or None
     revision, undo_from = (
-        target or default_rollback_target(history),
+        target or await cluster.stacks._find_rollback_target(stack.id),
         0 if target else stack.revision,
     )
     if revision is None:

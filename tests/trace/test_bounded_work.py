@@ -27,7 +27,7 @@ from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.core import budget, volumes
-from skep.manager.workloads.stacks.core.stack_updates import RELEASES_LIMIT
+from skep.manager.workloads.stacks.core.releases.progress import RELEASES_LIMIT
 from tests.support.effort import measured
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import shop

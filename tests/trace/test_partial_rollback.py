@@ -27,7 +27,6 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.domain.stackstatus import evaluate
 from skep.domain.tasktext import reveal
-from skep.domain.undo import default_rollback_target
 from skep.errors import CallError
 from skep.explain.stack_diagnosis import explain
 from skep.explain.stacks import status_line
@@ -47,6 +46,7 @@ from tests.trace.support.stacks import (
     deploy,
     exists,
     job,
+    rollback_target,
     run,
     service,
     shop,
@@ -515,7 +515,7 @@ def test_the_next_deploy_leaves_the_database_running(mixed: Stage) -> None:
 
 
 def test_a_manual_rollback_needs_confirmation(mixed: Stage) -> None:
-    assert default_rollback_target(revisions_of(mixed.store.tables, mixed.stack())) == 1
+    assert rollback_target(mixed) == 1
     before = mixed.stack()
     with pytest.raises(CallError) as rejected:
         roll_back(mixed, 1)

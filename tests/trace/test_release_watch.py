@@ -31,12 +31,11 @@ from skep.domain.spec.service import (
     StackSpec,
     UpdatePolicy,
 )
-from skep.domain.stackhistory import with_outcomes
-from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.manager.api.control.core.jobs import run_job
 from skep.manager.api.control.core.services import rollback_service
 from skep.manager.workloads.resources.core.checks import mark_removed
+from skep.manager.workloads.resources.core.outcomes import list_stack_history
 from skep.manager.workloads.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support import users
@@ -50,6 +49,7 @@ from tests.trace.support.stacks import (
     deploy,
     exists,
     job,
+    rollback_target,
     run,
     service,
     shop,
@@ -69,7 +69,8 @@ def version(stage: Stage, name: str = "web") -> int:
 
 
 def history(stage: Stage) -> tuple[StackRevision, ...]:
-    return with_outcomes(revisions_of(stage.store.tables, stage.stack()))
+    tables, stack = stage.store.tables, stage.stack()
+    return list_stack_history(tables, stack, revisions_of(tables, stack))
 
 
 def outcomes(stage: Stage) -> str:
@@ -79,7 +80,7 @@ def outcomes(stage: Stage) -> str:
 def roll_back(stage: Stage, to: int | None = None) -> int | None:
     """Roll back like a client, and return the version of web, or None if there is no target."""
     undo_from = 0 if to else stage.stack().revision
-    to = to or default_rollback_target(history(stage))
+    to = to or rollback_target(stage)
     if to is None:
         return None
     spec = next(row.spec for row in history(stage) if row.number == to)
@@ -388,7 +389,7 @@ def test_service_with_storage_stays_on_its_new_version(
         deploy(stage, service("web", number), db(number))
     crash(stage, slot)
     assert (version(stage), version(stage, "db")) == (web_version, 2)
-    assert default_rollback_target(history(stage)) == 1
+    assert rollback_target(stage) == 1
 
 
 def test_release_that_pruned_a_network_is_paused_instead(stage: Stage) -> None:

@@ -56,7 +56,7 @@ from skep.manager.workloads.resources.core.urls import UrlFinder
 from skep.manager.workloads.stacks.core import oneoffs
 from skep.manager.workloads.stacks.core.deploy_scope import plan_undo
 from skep.manager.workloads.stacks.core.docker_stacks import find_failure
-from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
+from skep.manager.workloads.stacks.core.releases.downgrades import downgraded_services
 from skep.runtime.env import Env
 
 Read = Callable[[Any], Struct | Awaitable[Struct]]
@@ -302,13 +302,14 @@ class Reads:
             # This is not stored until the next revision.
             rows[0] = replace(rows[0], failure=failure, abandoned_at_ns=rows[0].updated_at_ns)
         target = next((row.spec for row in rows if row.number == request.rollback_to), None)
-        written = None
+        written, restored = None, None
         if request.undo:
             scope = plan_undo(self._tables, stack, stack.revision)
-            target, written = scope.spec, scope.written
+            target, written, restored = scope.spec, scope.written, scope.restored
         return control.ListStackRevisionsResponse(
             revisions=outcomes.list_stack_history(self._tables, stack, rows),
             version=self._version,
+            restores=0 if restored is None else restored.number,
             downgrades=()
             if target is None
             else downgraded_services(self._tables, stack, target, written),

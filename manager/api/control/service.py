@@ -71,7 +71,8 @@ from skep.manager.workloads.resources.core import (
     storage,
 )
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.stacks.core import oneoffs, stack_updates
+from skep.manager.workloads.stacks.core import oneoffs
+from skep.manager.workloads.stacks.core.releases import opening
 from skep.runtime.env import CallHandler, Env
 
 # Reads that are audited like mutations, because they return a secret.
@@ -274,12 +275,12 @@ class Control:
                         writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
                     response = _apply_git_rules(tx, request, response)
-                    if isinstance(response, DeployStackResponse) and stack_updates.is_ordered(
+                    if isinstance(response, DeployStackResponse) and opening.is_ordered(
                         tx, request
                     ):
                         stack = tx.get(Stack, response.stack.id)
                         assert stack is not None, response
-                        return replace(response, stack=stack_updates.hold_back(tx, stack))
+                        return replace(response, stack=opening.hold_back(tx, stack))
                     return response
 
                 if not is_own_retry(tx, request):

@@ -34,9 +34,9 @@ from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.orchestrator.pacer import Pacer
 from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.orchestration.storage.actor import StorageReconciler
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.images.actor import ImageReplicator
 from skep.manager.workloads.images.cache_replicator import CacheReplicator
+from skep.manager.workloads.stacks.core.continuation import handle_failure
 from skep.manager.workloads.stacks.preview_reaper import DeleteFiles, PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
 from skep.runtime.actor import Actor, Mailbox, Overflow
@@ -209,7 +209,7 @@ class LeaderComponents(Actor[Leadership]):
             self._store,
             term,
             *facts,
-            rollback_guard=find_rollback_denial,
+            on_failure=handle_failure,
         )
         children.append(Child("orchestrator", keys, orchestrate))
         for name, kind in RECONCILERS.items():

@@ -18,13 +18,11 @@ from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
+from skep.domain.rows.objects import Cluster, Revision, Service, Task
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
 from skep.domain.storage import has_writable_storage
-from skep.domain.tasktext import Text
 from skep.manager.database.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
-from skep.manager.database.store.core.authors import act_for, audit_deferred
+from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -55,15 +53,10 @@ from skep.manager.orchestration.orchestrator.core.storage import (
     record_storage,
 )
 from skep.manager.orchestration.orchestrator.core.watchers import Watchers
-from skep.manager.orchestration.services import ahead, canary, failed_images, released
-from skep.manager.orchestration.services.group_rules import pair_restored_counts
+from skep.manager.orchestration.services import ahead
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT, retire_numbers
 from skep.manager.orchestration.services.revisions import (
-    RollbackGuard,
-    find_rollback_blocker,
     latest_revision,
-    roll_back,
-    rollback_target,
     spec_of,
 )
 from skep.manager.orchestration.volumes.member_data import record_image, record_writer
@@ -110,8 +103,8 @@ class ServiceReconciler(Reconciler):
 class Orchestrator(ServiceReconciler):
     """Reconciler that keeps services in their desired state and starts due job runs.
 
-    Services with storage are left alone while `awaits_nodes` returns True. `rollback_guard`
-    authorizes automatic rollbacks.
+    Services with storage are left alone while `awaits_nodes` returns True. A failed rollout
+    only pauses, and `on_failure` decides in the same transaction what follows.
     """
 
     kinds = ServiceReconciler.kinds | {BackupSettings, Stack}
@@ -125,10 +118,10 @@ class Orchestrator(ServiceReconciler):
         silent_ns: SilentNs = never_silent,
         awaits_nodes: Callable[[], bool] = bool,
         *,
-        rollback_guard: RollbackGuard,
+        on_failure: Callable[[Transaction, Service], object],
     ) -> None:
         super().__init__(env, mailbox, store, term)
-        self._rollback_guard = rollback_guard
+        self._on_failure = on_failure
         self._silent_ns = silent_ns
         self._awaits_nodes = awaits_nodes
         self._affinity = AffinityWatch()
@@ -227,9 +220,7 @@ class Orchestrator(ServiceReconciler):
             log_first(log, notes, len(notes))
             if plan.budget_wait:
                 log.info("service=%s to=waiting why=%s", service_id, plan.budget_wait)
-            if plan.rollback_reason is not None:
-                log.info("service=%s to=rollback why=%s", service_id, plan.rollback_reason)
-            elif plan.update is not None:
+            if plan.update is not None:
                 status = plan.update
                 log.info(
                     "service=%s update=%s failed=%d why=%s",
@@ -311,15 +302,13 @@ class Orchestrator(ServiceReconciler):
         if service is not None and plan.update is not None:
             service = replace(service, update=plan.update)
             tx.update(service)
-            if plan.update.state is UpdateState.PAUSED:
-                failed_images.mark_paused(tx, service)
         if service is not None and plan.job is not None:
             tx.update(replace(service, job=plan.job))
         if plan.one_off is not None and plan.one_off.one_off is not None:
             act_for(tx, plan.one_off.one_off.author)
             tx.update(plan.one_off)
-        if service is not None and plan.rollback_reason is not None:
-            _roll_back(tx, service, plan.rollback_reason, self._rollback_guard)
+        if service is not None and plan.has_failed:
+            self._on_failure(tx, service)
         return plan
 
 
@@ -374,7 +363,6 @@ class Reaper(ServiceReconciler):
             record_writer(tx, service)
             record_image(tx, service)
             retire_numbers(tx, service)
-            released.record_deletion(tx, service)
             tx.remove(Service, service_id)
             service = None
         self._trim_revisions(tx, service_id, service, remaining)
@@ -391,7 +379,9 @@ class Reaper(ServiceReconciler):
             needed.update((service.task_revision, service.started_revision))
             numbers = sorted(row.number for row in tx.revisions_of(service_id))
             needed.update(numbers[-REVISION_HISTORY_LIMIT:])
-            needed.update(released.list_stack_targets(tx, service))
+            for release in tx.releases_of(service.stack_id or ""):
+                changes = release.changes if release.is_open or release.is_watched else ()
+                needed.update(c.revision or 0 for c in changes if c.name == service.name)
             if service.previous_revision is not None:
                 needed.add(service.previous_revision)
             if service.update is not None:
@@ -441,45 +431,6 @@ def _has_new_volumes(old: object, task: Task) -> bool:
 def _is_updating(service: Service | None) -> bool:
     update = None if service is None else service.update
     return update is not None and update.finished_at_ns is None
-
-
-def _roll_back(tx: Transaction, service: Service, reason: Text, guard: RollbackGuard) -> None:
-    """Roll back to the spec from before the update.
-
-    Pause the update instead if a rollback is impossible or would downgrade the service's data.
-    """
-    if service.canary is not None and service.canary.phase.keeps_stable:
-        canary.abort(tx, service, reason, guard)
-        return
-    base = rollback_target(tx, service)
-    is_explicit = downgrades.allows_downgrade(service.spec)
-    if base is not None and not (is_explicit and downgrades.may_downgrade_to(tx, service, base)):
-        base = downgrades.protected_revision(tx, service, base) or base
-    if base is None:
-        problem = "there is no previous spec"
-    elif base.task_revision == service.task_revision:
-        problem = "the new version has started with writable storage"
-    else:
-        problem = find_rollback_blocker(tx, base.spec) or released.find_conflict(tx, service)
-        problem = problem or guard(tx, service, base)
-    if base is not None and not problem:
-        failed = tx.get(Revision, revision_id(service.id, service.revision))
-        act_for(tx, "" if failed is None else failed.author)
-        audit_deferred(tx, "AutomaticRollback", service.name)
-        downgrades.cancel_unstarted(tx, service)
-        roll_back(tx, service, base, reason, automatic=True)
-        pair_restored_counts(tx, service.name)
-        return
-    assert service.update is not None, service
-    paused = replace(
-        service.update,
-        state=UpdateState.PAUSED,
-        reason=f"not rolled back because {problem}; " + service.update.reason,
-        message=f"update paused and not rolled back because {problem}; " + service.update.reason,
-        finished_at_ns=tx.now_ns,
-    )
-    tx.update(replace(service, update=paused))
-    failed_images.mark_paused(tx, service)
 
 
 def _affects_placement(change: Change) -> bool:

@@ -1,4 +1,4 @@
-"""Advances, promotes and aborts canary and blue-green releases, for users and for the leader.
+"""Advances and promotes canary and blue-green releases, for users and for the leader.
 
 Each function requires a service with a release in progress (`Service.canary`), writes the row that
 it is given along with its changes, and returns the new row.
@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
-from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.objects import Service
 from skep.domain.tasktext import Text
-from skep.manager.database.store.core.authors import act_for, audit_deferred, author_of
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import released, revisions
 from skep.manager.orchestration.services.canary_status import as_promoted, as_resumed
 
 
@@ -48,48 +45,14 @@ def promote(tx: Transaction, service: Service, verdict: str) -> Service:
     return write_status(tx, service, as_promoted(service, verdict, tx.now_ns))
 
 
-def abort(
-    tx: Transaction, service: Service, verdict: Text, guard: revisions.RollbackGuard
-) -> Service:
-    """Return all traffic to the stable revision, and restore its spec.
-
-    The release counts as failed, so a stack update that includes it fails too. If the spec cannot
-    be restored, the canary still loses its traffic and its tasks, and the update is paused.
-    """
+def retire(tx: Transaction, service: Service, verdict: Text) -> Service:
+    """Take the traffic and the tasks away from a failed canary whose spec cannot be rolled back."""
     status, canary = service.update, service.canary
     assert status is not None, service
     assert canary is not None, service
-    status = replace(status, reason=verdict)
-    base = revisions.rollback_target(tx, service)
-    problem = revisions.find_rollback_blocker(tx, base.spec) if base else "it has no previous spec"
-    if base is not None and not problem:
-        problem = released.find_conflict(tx, service) or guard(tx, service, base)
-    if base is None or problem:
-        reason = f"not rolled back because {problem}; " + verdict
-        paused = replace(
-            status,
-            state=UpdateState.PAUSED,
-            reason=reason,
-            message="update paused and " + reason,
-            finished_at_ns=tx.now_ns,
-            retired_revisions=(*status.retired_revisions, canary.revision),
-        )
-        aborted = replace(canary, phase=CanaryPhase.ABORTED, share=0, verdict=verdict)
-        return write_status(tx, replace(service, update=paused), aborted)
-    if tx.caller is None:
-        failed = tx.get(Revision, revision_id(service.id, service.revision))
-        act_for(tx, "" if failed is None else failed.author)
-        audit_deferred(tx, "AutomaticRollback", service.name)
-    message = "update rolled back: " + verdict
-    return revisions.roll_back(tx, replace(service, update=status), base, message, automatic=True)
-
-
-def abort_for_user(tx: Transaction, service: Service, guard: revisions.RollbackGuard) -> Service:
-    """Abort a release at the request of the transaction's caller; see `abort`."""
-    assert service.update is not None, service
-    assert service.canary is not None, service
-    status = replace(service.update, canary=replace(service.canary, is_aborted_by_user=True))
-    return abort(tx, replace(service, update=status), f"aborted by {author_of(tx)}", guard)
+    status = replace(status, retired_revisions=(*status.retired_revisions, canary.revision))
+    aborted = replace(canary, phase=CanaryPhase.ABORTED, share=0, verdict=verdict)
+    return write_status(tx, replace(service, update=status), aborted)
 
 
 def write_status(tx: Transaction, service: Service, canary: CanaryStatus) -> Service:

@@ -13,12 +13,12 @@ from skep.domain.releases import release_identity, with_preserved_fields
 from skep.domain.rows.analysis import CanaryAnalysis, DependentsTally
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
-from skep.domain.rows.updates import UpdateStatus
+from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.canary import BUCKETS, FULL_SHARE
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.released import with_later_changes
 
 # For this long after a canary has lost its traffic, the routers' recent counts still include it.
 RECENT_COUNTS_NS = 600 * SECOND_NS
@@ -29,8 +29,6 @@ def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bo
     status, earlier = new.update, old.canary
     if status is None:
         return new
-    new = with_later_changes(tx, old, new)
-    status = new.update or status
     # Resuming an update that was paused by an abort tries the canary again.
     was_aborted = old.update is not None and old.task_revision in old.update.retired_revisions
     if new.task_revision == old.task_revision and not (was_aborted and status.state.is_active):
@@ -60,6 +58,14 @@ def after_rollback(tx: Transaction, old: Service, new: Service) -> Service:
         status = replace(status, canary=aborted)
     retired = _find_retired(tx, old, new, is_promoted=is_promoted)
     return replace(new, update=replace(status, retired_revisions=retired))
+
+
+def as_failed(status: UpdateStatus, verdict: Text, now_ns: int) -> UpdateStatus:
+    """Return the status of an update whose canary has failed. Its release decides what follows."""
+    message = "update paused: " + verdict
+    return replace(
+        status, state=UpdateState.PAUSED, reason=verdict, message=message, finished_at_ns=now_ns
+    )
 
 
 def as_promoted(service: Service, verdict: str, now_ns: int) -> CanaryStatus:

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.base import replace
-from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import RevisionOutcome, StackUpdate
+from skep.domain.rows.updates import RevisionOutcome
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -42,30 +42,11 @@ def next_service_number(view: View, service: Service, current: int, release: int
     return current + 1 if stack is None else next_stack_number(view, stack)
 
 
-def automatic_rollback_number(view: View, stack: Stack, update: StackUpdate) -> int:
-    """Return the number of the stack revision that rolls a failed update back.
-
-    The failed service may just have rolled itself back. That is the first step of the same
-    rollback, so the stack takes over its number.
-    """
-    number, failed = next_stack_number(view, stack), view.named(Service, update.failed)
-    if failed is None or failed.stack_id != stack.id:
-        return number
-    is_latest = stack.revision < failed.revision == number - 1
-    return failed.revision if is_latest and failed.requested_revision != failed.revision else number
-
-
 def retire_numbers(tx: Transaction, service: Service) -> None:
     """Prevent the reuse of the numbers of a service that is being deleted."""
     stack = tx.get(Stack, service.stack_id or "")
     if stack is not None and service.revision > max(stack.revision, stack.retired_revision):
         tx.update(replace(stack, retired_revision=service.revision))
-
-
-def find_revision_after(view: View, service: Service, number: int) -> Revision | None:
-    """Return the revision that replaced revision `number` of a service, if it is retained."""
-    rows = view.revisions_of(service.id)
-    return next((row for row in rows if row.predecessor == number), None)
 
 
 def evaluate_ending(old: Service, new: Service, *, is_rollback: bool) -> RevisionOutcome | None:

@@ -5,7 +5,7 @@ These rules determine which changes make running tasks outdated, and when an upd
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
@@ -34,7 +34,7 @@ from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.database.store.core.authors import author_of, caller_principal, identify_user
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import canary_status, failed_images, released, shipments
+from skep.manager.orchestration.services import canary_status, failed_images, shipments
 from skep.manager.orchestration.services.group_rules import find_restore_problem
 from skep.manager.orchestration.services.group_updates import (
     find_dependent_obstacle,
@@ -50,9 +50,6 @@ from skep.manager.orchestration.services.scaling import (
     with_writers,
 )
 from skep.manager.orchestration.services.stopped import as_started
-
-RollbackGuard = Callable[[View, Service, Revision], str]
-"""Returns why the leader may not restore a revision of a service, or "" if it may."""
 
 
 def create(tx: Transaction, service: Service, release: int = 0) -> Service:
@@ -100,7 +97,9 @@ def change(  # noqa: PLR0913 - independent options
         changed = scale(tx, _as_scaled_by_user(service, tx.now_ns), spec.replicas)
     else:
         changed = _with_spec(tx, service, spec, release)
-        changed = released.without_undone(tx, service, changed, release)
+        if is_rollback and changed.previous_revision == service.revision:
+            # The service's own rollback must not restore what its stack has undone.
+            changed = replace(changed, previous_revision=None)
         if not is_rollback and _retries_canary(tx, service, changed):
             changed = replace(changed, task_revision=changed.revision)
         changed = replace(changed, update=_status_after(tx, service, changed))
@@ -230,7 +229,6 @@ def roll_back(  # noqa: PLR0913 - independent options
     *,
     automatic: bool,
     start_run: bool = True,
-    since: Revision | None = None,
     release: int = 0,
 ) -> Service:
     """Restore the spec of an earlier revision, using the current spec's rollback policy.
@@ -240,24 +238,16 @@ def roll_back(  # noqa: PLR0913 - independent options
         service: The service to roll back.
         to: The revision to restore.
         reason: Message for the update status.
-        automatic: Whether a failure triggered the rollback. An automatic rollback preserves changes
-            to replicas and stop policy, and a later manual rollback does not return to the failed
-            spec. A manual rollback keeps the replica count; see `with_count_of`.
+        automatic: Whether a failure triggered the rollback. A later manual rollback then does not
+            return to the failed spec. Only a manual rollback keeps the replica count.
         start_run: Whether a job starts a run with the restored spec. An automatic rollback never
             starts one, because an old migration must not run just because something else failed.
-        since: First revision of the update, against which preserved changes are determined.
-            Defaults to the first revision of the current tasks.
         release: The number of the stack revision that the rollback is part of, if any.
 
     Returns:
         The updated service.
     """
-    since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
-    spec = (
-        _with_changes(tx, since, service, to)
-        if automatic
-        else with_count_of(tx, to.spec, service.spec)
-    )
+    spec = to.spec if automatic else with_count_of(tx, to.spec, service.spec)
     stack, failure = stack_name(tx, service), f"service {service.name} was rolled back"
     failed_images.mark_failed(tx, stack, (service.spec,), (spec,), failure)
     failed_images.clear_failed(tx, stack, () if automatic else (spec,))
@@ -289,27 +279,9 @@ def roll_back(  # noqa: PLR0913 - independent options
     tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
     tx.update(rolled_back)
-    # A stack may undo an earlier deploy's settings, while the service keeps its current release.
-    is_kept = to.number == service.revision
-    what = "of an earlier change" if is_kept else f"to {to.number}"
-    note = f"{'automatic ' if automatic else ''}rollback {what}"
-    _add_revision(tx, service, rolled_back, note, to, is_rollback=not is_kept)
+    note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
+    _add_revision(tx, service, rolled_back, note, to, is_rollback=True)
     return rolled_back
-
-
-def _with_changes(
-    tx: Transaction, initial: Revision | None, service: Service, to: Revision
-) -> ServiceSpec:
-    """Return the spec of `to` with the scaling and stop policy changes made since `initial`."""
-    spec = to.spec if to.spec.autoscale is None else with_count_of(tx, to.spec, service.spec)
-    if initial is None:
-        return spec
-    is_scaled = service.scaled_revision >= max(initial.number, to.number + 1)
-    if is_scaled or initial.spec.replicas != service.spec.replicas:
-        spec = with_count_of(tx, spec, service.spec)
-    if _with_stop_policy_of(initial.spec, service.spec) != initial.spec:
-        spec = _with_stop_policy_of(spec, service.spec)
-    return spec
 
 
 def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
@@ -324,16 +296,6 @@ def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
         return _with_stop_policy_of(replace(old, replicas=spec.replicas, task=task), spec) == spec
 
     return matches(service.spec) or any(matches(row.spec) for row in view.revisions_of(service.id))
-
-
-def rollback_target(tx: Transaction, service: Service) -> Revision | None:
-    """Return the target revision of an automatic rollback.
-
-    Return None if that revision is no longer stored or has the same tasks as the current spec.
-    """
-    row = released.find_base(tx, service)
-    is_same = row is None or release_identity(row.spec) == release_identity(service.spec)
-    return None if is_same else row
 
 
 def find_rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
@@ -675,9 +637,6 @@ def limit_by_stack_revision(
     principal: Principal, revision: StackRevision, spec: ServiceSpec
 ) -> Principal:
     """Limit a principal by the deployer who wrote a service with the same name and mounts."""
-    for old in revision.released:
-        if old.name == spec.name and old.spec and old.spec.task.run.mounts == spec.task.run.mounts:
-            principal = principal.limited_by(old.principal)
     entry = next((entry for entry in revision.principals if entry.service == spec.name), None)
     if entry is not None and any(
         old.name == spec.name and old.task.run.mounts == spec.task.run.mounts

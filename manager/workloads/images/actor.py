@@ -10,6 +10,7 @@ from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import StackRevision
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.reconciler.loop import Reconciler
@@ -33,7 +34,7 @@ log = logging.getLogger(__name__)
 class ImageReplicator(Reconciler):
     """A reconciler that replicates images across nodes and removes unused images."""
 
-    kinds = frozenset((Image, Node, Revision, StackRevision))
+    kinds = frozenset((Image, Node, Revision, StackRevision, Release))
 
     def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
         super().__init__(env, mailbox, store, term)

@@ -7,11 +7,12 @@ from collections.abc import Hashable
 from typing import ClassVar
 
 from skep.domain.rows.objects import Object, Service, Task
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack
 from skep.manager.database.reconciler.loop import Reconciler
 from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.stacks.core.continuation import continue_stack
 
 log = logging.getLogger(__name__)
@@ -26,12 +27,16 @@ class StackUpdater(Reconciler):
     Its keys are stack IDs.
     """
 
-    kinds: ClassVar[frozenset[type[Object]]] = frozenset((Stack, Service, Task))
+    kinds: ClassVar[frozenset[type[Object]]] = frozenset((Stack, Release, Service, Task))
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the IDs of the stacks that are being updated, watched or removed."""
         stacks = self.store.tables.all(Stack)
-        return tuple(stack.id for stack in stacks if _is_active(stack) or stack.active_watch)
+        return tuple(
+            stack.id
+            for stack in stacks
+            if _is_active(self.store.tables, stack) or stack.active_watch
+        )
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the ID of the changed row's stack, if it is being updated, watched or removed."""
@@ -39,11 +44,11 @@ class StackUpdater(Reconciler):
         affects_watch = type(row) is not Task or row.is_terminal
         if type(row) is Task:
             row = view.get(Service, row.service_id) or row
-        if type(row) is Service and row.stack_id is not None:
+        if isinstance(row, Service | Release) and row.stack_id is not None:
             row = view.get(Stack, row.stack_id) or row
         if type(row) is not Stack:
             return ()
-        return (row.id,) if _is_active(row) or (affects_watch and row.active_watch) else ()
+        return (row.id,) if _is_active(view, row) or (affects_watch and row.active_watch) else ()
 
     async def reconcile(self, key: Hashable) -> None:
         """Advance the update of one stack."""
@@ -52,17 +57,14 @@ class StackUpdater(Reconciler):
         update_before = None if before is None else before.update
 
         def write(tx: Transaction) -> None:
-            stack = tx.get(Stack, stack_id)
             next_check[:] = [continue_stack(tx, stack_id, self.env.ids.new_id)]
-            if not tx.is_empty and stack is not None:
-                quotas.set_owner(tx, stack.owner)
 
         await self.update_if_due(write)
         stack = self.store.tables.get(Stack, stack_id)
         if stack is None:
             return
         due_s = [(at_ns - self.store.wall_ns) / 1e9 for at_ns in next_check if at_ns]
-        if _is_active(stack):
+        if _is_active(self.store.tables, stack):
             self.requeue_after(key, min((RECHECK_S, *due_s)))
             return
         if stack.update is not None and stack.update != update_before:
@@ -71,6 +73,6 @@ class StackUpdater(Reconciler):
             self.requeue_after(key, min(due_s, default=RECHECK_S))
 
 
-def _is_active(stack: Stack) -> bool:
-    is_updating = stack.update is not None and stack.update.state.is_active
+def _is_active(view: View, stack: Stack) -> bool:
+    is_updating = any(release.status.state.is_active for release in view.releases_of(stack.id))
     return is_updating or stack.is_removing or bool(stack.leaving)

@@ -269,7 +269,7 @@ async def _explain(
     update = stack.update
     partial = None if update is None else update.partial
     # Other deploys may have continued after the rollback. `rollback` would undo one of them.
-    is_resumed = isinstance(error, client.RolledBack) and bool(update and update.rollback_message)
+    is_resumed = isinstance(error, client.RolledBack) and stack.unfinished_update is not None
     is_rollback = is_resumed or (update is not None and update.state.is_rollback)
     # Changing a single service would make it drift from the stack's spec.
     failure = await explain_failure(

@@ -17,7 +17,6 @@ from skep.cli.views.changes import show_changes
 from skep.cli.views.table import show
 from skep.client import Cluster, FailedPrecondition
 from skep.domain.rows.stacks import StackRevision
-from skep.domain.undo import default_rollback_target
 from skep.explain import releases, text
 from skep.explain.changelog import Release, list_releases
 from skep.explain.mounts import mount_notes
@@ -134,7 +133,9 @@ async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions
             raise
         # Pin the target, so that a deploy during the prompt cannot change it.
         revisions = await cluster.stacks.history(name)
-        revision = default_rollback_target(revisions) if options.to is None else options.to
+        revision = (
+            await cluster.stacks._find_rollback_target(name) if options.to is None else options.to
+        )
         warning = downgrade_warning(error.details["downgrades"].split(","))
         output.note(f"skep: warning: {warning}")
         question = f"Roll back {name} to revision {revision} anyway?"

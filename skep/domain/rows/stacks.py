@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from skep.domain.base import NodeId, ServiceId, StackId, Struct
-from skep.domain.principal import UNKNOWN_PRINCIPAL, Principal
+from skep.domain.principal import Principal
 from skep.domain.rows.auto_updates import FailedImage
 from skep.domain.rows.objects import Object, RecordedImage
-from skep.domain.rows.updates import PartialRollback, RevisionOutcome, ServiceChange, StackUpdate
+from skep.domain.rows.updates import PartialRollback, RevisionOutcome, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.service import StackSpec
 from skep.domain.tasktext import Text
 
 
@@ -47,18 +47,20 @@ class ReleaseWatch(Struct, frozen=True, kw_only=True):
     """When the failure action of `suspect` applies."""
     failure: Text = ""
     """The last confirmed crash loop."""
-    release: StackUpdate | None = None
-    """The update that a rollback reverts. Absent once it can no longer be needed."""
+    can_act: bool = False
+    """Whether a crash loop can trigger a failure action. After a first deploy, it cannot."""
 
-    @property
-    def can_act(self) -> bool:
-        """Whether a crash loop can trigger a failure action. After a first deploy, it cannot."""
-        return self.release is not None and self.release.base_revision is not None
 
-    @property
-    def has_paused(self) -> bool:
-        """Whether the watch has paused the stack. Deploying the same spec restarts the watch."""
-        return not self.is_active and self.release is not None
+class DeployResult(Struct, frozen=True, kw_only=True):
+    """What has become of a stack's last deploy, for the client that waits for it."""
+
+    revision: int
+    release_id: str = ""
+    is_partial: bool = False
+    """Whether it applied only some services, so that other releases do not concern it."""
+    is_committed: bool = False
+    rollback_message: Text = ""
+    """Set if an automatic rollback has undone any of its specs."""
 
 
 class Stack(Object, frozen=True, kw_only=True):
@@ -73,9 +75,9 @@ class Stack(Object, frozen=True, kw_only=True):
     """The highest revision of a deleted service, if it exceeded `revision`. It is not reused."""
     owner: str = ""
     update: StackUpdate | None = None
-    """The latest update of the stack as a whole."""
-    suspended_update: StackUpdate | None = None
-    """While one deploy is rolled back, the other unfinished deploys. They continue afterward."""
+    """The summary of the open deploys and rollbacks, or else the status of the last one."""
+    last_deploy: DeployResult | None = None
+    """Absent if a Docker client has changed the stack since."""
     complete_revision: int = 0
     """The last revision that was rolled out to all services, or 0 if there is none."""
     is_removing: bool = False
@@ -92,9 +94,7 @@ class Stack(Object, frozen=True, kw_only=True):
     """
     host_paths: tuple[HostPath, ...] = ()
     watch: ReleaseWatch | None = None
-    """The watch of the latest release, if it has one."""
-    unreleased: tuple[str, ...] = ()
-    """The services that were last deleted without having released their version in `spec`."""
+    """The latest watch, with the services of all releases that are being watched."""
     leaving: tuple[ServiceId, ...] = ()
     """The services that are being taken down, and wait for their dependents to stop."""
     down_revision: int = 0
@@ -116,21 +116,13 @@ class Stack(Object, frozen=True, kw_only=True):
 
     @property
     def active_watch(self) -> ReleaseWatch | None:
-        """The watch of the current revision, unless it has ended."""
-        watch = self.watch
-        is_current = watch is not None and watch.is_active and watch.revision == self.revision
-        return watch if is_current and not self.is_removing else None
+        """The watch, unless it has ended."""
+        return self.watch if self.watch and self.watch.is_active and not self.is_removing else None
 
     @property
     def unfinished_update(self) -> StackUpdate | None:
-        """The changes of the deploys that have neither completed nor been rolled back."""
-        is_on_trial = self.update is not None and self.update.state.is_on_trial
-        return self.update if is_on_trial else self.suspended_update
-
-    def list_revocable_changes(self) -> tuple[ServiceChange, ...]:
-        """Return the changes that an automatic rollback may still undo."""
-        updates = (self.unfinished_update, self.watch and self.watch.release)
-        return tuple(change for update in updates if update for change in update.services)
+        """The summary of the deploys that have neither completed nor been rolled back."""
+        return self.update if self.update is not None and self.update.state.is_on_trial else None
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return the conflict that prevents `preview` from replacing this stack, or "" if there is
@@ -148,16 +140,6 @@ class ServicePrincipal(Struct, frozen=True, kw_only=True):
 
     service: str
     principal: Principal
-
-
-class ReleasedService(Struct, frozen=True, kw_only=True):
-    """The last fully released spec of a service before a deploy."""
-
-    name: str
-    spec: ServiceSpec | None = None
-    """Absent if no version of the service had been released."""
-    principal: Principal = UNKNOWN_PRINCIPAL
-    """See `Revision.principal`."""
 
 
 class StackRevision(Object, frozen=True, kw_only=True):
@@ -196,27 +178,17 @@ class StackRevision(Object, frozen=True, kw_only=True):
     restores: int = 0
     """For a rollback, the number of the restored revision. Otherwise 0."""
     undoes: tuple[int, ...] = ()
-    """For a rollback without an explicit target, the deploys that it undoes, latest first. It keeps
-    the changes of other deploys, so its spec may differ from that of `restores`.
-    """
-    released: tuple[ReleasedService, ...] = ()
-    """What undoing this deploy restores, where the predecessor has something else: a version that
-    was never fully released, or a spec that had since been updated outside the stack.
-    """
-    replaces: tuple[int, ...] = ()
-    """The earlier deploys that cannot complete, because this one replaced their unreleased changes.
-    They are undone along with it.
+    """For a rollback, the releases that it undoes, latest first. Other releases stay, so its spec
+    may differ from that of `restores`.
     """
     failure: Text = ""
     """Why the revision failed, or a crash loop that its failure action tolerated."""
     abandoned_at_ns: int | None = None
-    """When the revision failed or was rolled back. Only failures are stored; see `outcome`."""
+    """When the revision failed or was rolled back."""
     outcome: RevisionOutcome | None = None
-    """Derived when the history is read, and absent from stored rows."""
+    """Stored if its release was replaced or undone, and otherwise derived when it is read."""
     removed: tuple[str, ...] = ()
     """The services that it removes. Without pruning, a service that leaves the spec stays."""
-    is_unfinished: bool = False
-    """Whether the stack's next revision came before its rollout had completed."""
     skipped: tuple[str, ...] = ()
     """The services that its rollout has not changed or removed, although it was meant to."""
     is_from_docker_api: bool = False
@@ -225,10 +197,6 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """The `Shipment.version` of each project path when the next revision came. After a deploy of
     only some services, those that share a path have different versions.
     """
-
-    def list_specs(self) -> tuple[ServiceSpec, ...]:
-        """Return the specs of its services, and those that undoing it restores."""
-        return (*self.spec.services, *(entry.spec for entry in self.released if entry.spec))
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:

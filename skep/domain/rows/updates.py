@@ -7,7 +7,7 @@ import enum
 from skep.domain.base import Struct
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.problems import Cause
-from skep.domain.spec.service import ServiceSpec, UpdatePolicy
+from skep.domain.spec.service import UpdatePolicy
 from skep.domain.tasktext import Text
 
 
@@ -86,10 +86,6 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
     """The automatic rollback target: the last revision before this update, skipping any that were
     superseded during their rollout.
     """
-    rollback_spec: ServiceSpec | None = None
-    """The spec of `base_revision` with the later changes that replaced no tasks, if there are any.
-    An automatic rollback keeps those changes.
-    """
     rollback_revision: int = 0
     """In the rollback states, the revision that the rollback created."""
     policy: UpdatePolicy
@@ -150,11 +146,7 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     creates the service.
     """
     revision: int = 0
-    """The stack revision that introduced the change, or 0 if none did. If the change fails, that
-    deploy is undone.
-    """
-    keep_on_failure: bool = False
-    """A failure pauses the update instead of rolling the deploy back."""
+    """The number of the change's release, or 0 for a restart outside a deploy."""
     is_waiting: bool = True
     """The service has not been changed yet."""
     is_restarted: bool = False
@@ -169,8 +161,11 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     """
     ignores_budget: bool = False
     """Whether a user has overridden the disruption budget for a change that is still waiting."""
-    replicas_before: int | None = None
-    """The replica count that a rollback restores, if the update has only scaled the service."""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the service has yet to get a new spec."""
+        return self.is_waiting and not self.is_restarted
 
 
 class PartialRollback(Struct, frozen=True, kw_only=True):
@@ -187,7 +182,7 @@ class PartialRollback(Struct, frozen=True, kw_only=True):
 
 
 class StackUpdate(Struct, frozen=True, kw_only=True):
-    """The status of a stack's latest update or rollback."""
+    """The status of a release, or the summary of a stack's open releases."""
 
     state: UpdateState
     revision: int
@@ -195,7 +190,7 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     base_revision: int | None = None
     """The last complete revision, if any. In the rollback states, the restored revision."""
     services: tuple[ServiceChange, ...] = ()
-    """The latest change to each service by this deploy, or by an unfinished earlier one."""
+    """The progress of each service that gets a new spec or is restarted."""
     removed: tuple[str, ...] = ()
     """Services that are no longer in the spec. They are removed once all other services are
     healthy.
@@ -208,35 +203,20 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """Why the update failed."""
     message: Text = ""
     """The progress of the update."""
+    keep_on_failure: bool = False
+    """A failure pauses the release instead of rolling it back."""
     prune: bool = False
     """Networks that are no longer in the spec are removed as well."""
     partial: PartialRollback | None = None
     """Set if the update has failed and some services stay on their new version."""
-    removed_writers: tuple[ServiceSpec, ...] = ()
-    """The last specs under which `removed` services had write access to their storage, if different
-    from the base revision. A rollback recreates the services from these specs.
-    """
     author: str = ""
     """The user on whose behalf the remaining steps run, such as "deployer anna"."""
-    restorable: tuple[str, ...] = ()
-    """The services that a rollback can recreate from a previously running spec.
-
-    They are `removed`, or the update recreates them after a superseded one has removed them.
-    """
     awaiting_promotion: tuple[str, ...] = ()
     """If the update cannot continue until a user promotes services, their names."""
-    is_restart: bool = False
-    """Whether it only restarts the dependents of a service that was updated outside a deploy."""
     kept: tuple[str, ...] = ()
     """For a rollback, the services that keep changes that the restored revision does not have."""
-    interrupted_revision: int = 0
-    """The stack's revision when an automatic rollback started. It is later than `revision` if an
-    earlier deploy has failed.
-    """
-    rollback_message: Text = ""
-    """If the update has continued after the rollback of another deploy, the rollback's message."""
     resumed_at_ns: int = 0
-    """When it last stopped waiting for a promotion or a rollback. Its time limits restart then."""
+    """When it last stopped waiting for a promotion or for a user. Its time limits restart then."""
     is_aborted: bool = False
     """Whether `failed` did not fail by itself, but a user aborted its release."""
     absent: tuple[str, ...] = ()

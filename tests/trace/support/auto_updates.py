@@ -29,7 +29,7 @@ from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.workloads.authorization.core import permissions, writes
 from skep.manager.workloads.images.core.checks import get_check, is_checked
 from skep.manager.workloads.resources.core import quotas
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.releases import opening
 from tests.trace.support.stacks import service
 from tests.trace.support.stage import Stage, run_sync
 
@@ -122,7 +122,7 @@ class UpdateStage(Stage):
             usage = None if user is None else quotas.count_usage(tx, user)
             response = stacks.deploy_stack(tx, request, self.env.ids.new_id)
             writes.check_writes(tx, user, usage)
-            stack_updates.hold_back(tx, tx.get(Stack, response.stack.id) or response.stack)
+            opening.hold_back(tx, tx.get(Stack, response.stack.id) or response.stack)
             return response
 
         return self.store.commit(write)

@@ -33,7 +33,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.releases import opening
 from skep.stackfile import StackFileError
 from tests.order.plays import NAME, read_files
 from tests.trace.support.engines import Engines
@@ -94,7 +94,7 @@ class _Caller:
             response = stacks.deploy_stack(tx, request, self.ids.new_id)
             stack = tx.get(Stack, response.stack.id)
             assert stack is not None, response
-            return replace(response, stack=stack_updates.hold_back(tx, stack))
+            return replace(response, stack=opening.hold_back(tx, stack))
 
         return self._store.commit(write)
 

@@ -28,6 +28,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.releases import undo
 from tests.trace.support.stage import Behavior, Stage, spec
 
 ONCE = RestartPolicy(condition=RestartCondition.NONE)
@@ -206,3 +207,9 @@ def pass_time(stage: Stage, duration_s: int = 20) -> None:
 
 def count_running(stage: Stage, name: str) -> int:
     return sum(task.status.state is TaskState.RUNNING for task in stage.tasks(name))
+
+
+def rollback_target(stage: Stage) -> int | None:
+    """Return the revision that a plain rollback returns to, or None if there is nothing to undo."""
+    restoration = undo.restore_latest(stage.store.tables, stage.stack())
+    return None if restoration is None else restoration.base.number

@@ -66,10 +66,10 @@ from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.dispatcher.core.statuses import store_reports
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import networks
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.continuation import handle_failure
+from skep.manager.workloads.stacks.core.releases import opening
 from skep.manager.workloads.stacks.preview_reaper import PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
 from skep.runtime.actor import Mailbox
@@ -96,7 +96,7 @@ async def _delete_files(volume: Volume) -> None:
 
 ACTORS: dict[str, tuple[Callable[..., Reconciler], Writer]] = {
     "orchestrator": (
-        partial(Orchestrator, rollback_guard=find_rollback_denial),
+        partial(Orchestrator, on_failure=handle_failure),
         Writer.ORCHESTRATOR,
     ),
     "allocator": (Allocator, Writer.ALLOCATOR),
@@ -256,8 +256,8 @@ class Stage:
 
         def write(tx: Transaction) -> Stack:
             stack = stacks.deploy_stack(tx, request, new_id).stack
-            is_ordered = stack_updates.is_ordered(tx, request)
-            return stack_updates.hold_back(tx, stack) if is_ordered else stack
+            is_ordered = opening.is_ordered(tx, request)
+            return opening.hold_back(tx, stack) if is_ordered else stack
 
         return self.store.commit(write)
 

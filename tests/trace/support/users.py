@@ -21,7 +21,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core import permissions, writes
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.restarts import check_restarts
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.releases import opening
 from tests.trace.support.stacks import service
 from tests.trace.support.stage import Stage
 
@@ -47,8 +47,8 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
         stack = stacks.deploy_stack(step, message, stage.env.ids.new_id).stack
         writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
-        if stack_updates.is_ordered(step, message):
-            stack_updates.hold_back(step, step.get(type(stack), stack.id) or stack)
+        if opening.is_ordered(step, message):
+            opening.hold_back(step, step.get(type(stack), stack.id) or stack)
         tx.merge(step)
 
     stage.store.commit(write)
@@ -73,8 +73,8 @@ def call(stage: Stage, mutation: Callable[..., Any], request: Any, user: User = 
         response = mutation(step, request, *((stage.env.ids.new_id,) if has_ids else ()))
         writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
-        if isinstance(response, DeployStackResponse) and stack_updates.is_ordered(step, request):
-            stack_updates.hold_back(step, response.stack)
+        if isinstance(response, DeployStackResponse) and opening.is_ordered(step, request):
+            opening.hold_back(step, response.stack)
         tx.caller = step.caller
         tx.merge(step)
         return response

@@ -19,6 +19,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.slots import is_live, slots_of
 from skep.manager.orchestration.services.revisions import ignore_budget
 from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.stacks.core.releases import records
 
 
 def override_budget(tx: Transaction, request: OverrideBudgetRequest) -> OverrideBudgetResponse:
@@ -71,18 +72,17 @@ def _override_stack(tx: Transaction, stack: Stack, names: tuple[str, ...]) -> bo
         for service in tuple(tx.all(Service))
         if service.stack_id == stack.id and (not names or service.name in selected)
     ]
-    update = stack.update
-    if update is None or update.state is not UpdateState.UPDATING:
-        return any(applied)
-    changes = tuple(
-        replace(change, ignores_budget=True)
-        if change.is_waiting and (not names or change.name in selected)
-        else change
-        for change in update.services
-    )
-    if changes != update.services:
-        tx.update(replace(stack, update=replace(update, services=changes)))
-    return any(applied) or any(change.ignores_budget for change in changes)
+    for release in records.list_open(tx, stack.id):
+        if release.status.state is UpdateState.UPDATING:
+            changes = tuple(
+                replace(change, ignores_budget=True)
+                if change.is_waiting and (not names or change.name in selected)
+                else change
+                for change in release.status.services
+            )
+            records.save(tx, records.with_status(release, services=changes))
+            applied += (change.ignores_budget for change in changes)
+    return any(applied)
 
 
 def _override_successors(tx: Transaction, tasks: Iterable[Task]) -> bool:

@@ -12,9 +12,9 @@ from skep.manager.orchestration.orchestrator.core.canary import find_healthy_at_
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.services import canary
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.stack_revisions import resolve_number
+from skep.manager.workloads.stacks.core.continuation import abort_canary
 
 
 def promote_service(tx: Transaction, request: PromoteServiceRequest) -> Service:
@@ -52,7 +52,7 @@ def abort_service(tx: Transaction, request: AbortServiceRequest) -> Service:
             f"the release of service {service.name!r} has already been promoted; to undo it: skep "
             f"service rollback {service.name}"
         )
-    return canary.abort_for_user(tx, service, find_rollback_denial)
+    return abort_canary(tx, service)
 
 
 def _find_release(tx: Transaction, ref: str, revision: int | None) -> tuple[Service, CanaryStatus]:

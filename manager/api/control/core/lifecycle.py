@@ -10,6 +10,7 @@ from skep.domain.options.option import with_value
 from skep.domain.releases import step_jobs
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
+from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -26,6 +27,7 @@ from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core import teardown
+from skep.manager.workloads.stacks.core.releases import records
 
 
 def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
@@ -84,9 +86,13 @@ def _pause_blocked_updates(tx: Transaction, stack: Stack, services: list[Service
     else:
         return
     paused = {"reason": reason, "message": f"paused because {reason}", "finished_at_ns": tx.now_ns}
-    rows: list[Stack | Service] = [stack, *services]
-    for row in rows:
-        if isinstance(row, Service) and row.is_awaiting_promotion:
+    for release in records.list_open(tx, stack.id):
+        if release.status.state.is_active and release.kind is not ReleaseKind.UPDATE:
+            records.pause(
+                tx, records.with_status(release, reason=reason), f"paused because {reason}"
+            )
+    for row in services:
+        if row.is_awaiting_promotion:
             raise _awaiting_promotion_error(row.name)
         if row.update is not None and row.update.state.is_active:
             is_rollback = row.update.state.is_rollback

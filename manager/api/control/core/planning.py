@@ -43,7 +43,7 @@ from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core.consequences import list_warnings
 from skep.manager.workloads.resources.core.files import create_config, create_secret
-from skep.manager.workloads.stacks.core.partial_rollback import with_rollback_notes
+from skep.manager.workloads.stacks.core.releases.downgrades import with_rollback_notes
 
 NewId = Callable[[], str]
 

@@ -42,7 +42,7 @@ from skep.manager.orchestration.orchestrator.core.slots import is_live, may_get_
 from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.budgets import find_budget
-from skep.manager.orchestration.services.canary import abort_for_user, resume
+from skep.manager.orchestration.services.canary import resume
 from skep.manager.orchestration.services.canary_status import select_track
 from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.orchestration.services.runs import (
@@ -51,7 +51,6 @@ from skep.manager.orchestration.services.runs import (
 from skep.manager.orchestration.services.scaling import with_count_of
 from skep.manager.orchestration.services.stopped import start_owners
 from skep.manager.orchestration.stops import stop_task
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.mounts.core.plan import (
     StorageChange,
@@ -60,7 +59,7 @@ from skep.manager.workloads.mounts.core.plan import (
     plan_storage,
 )
 from skep.manager.workloads.resources.core import groups
-from skep.manager.workloads.resources.core.canary import check_not_withdrawn, check_release
+from skep.manager.workloads.resources.core.canary import check_release
 from skep.manager.workloads.resources.core.checks import (
     check_name_free,
     check_version,
@@ -73,12 +72,12 @@ from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
 from skep.manager.workloads.resources.core.stack_revisions import (
     resolve_number,
-    warn_of_waiting_change,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
+from skep.manager.workloads.stacks.core.continuation import abort_canary
 from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
-from skep.manager.workloads.stacks.core.stack_updates import restart_dependents
+from skep.manager.workloads.stacks.core.releases.opening import open_update
 
 NewId = Callable[[], str]
 
@@ -115,7 +114,7 @@ def create_service(
             write_spec(tx, request.stack, spec, new_id) if request.stack else (None, 0)
         )
         created = add_service(tx, spec, new_id, stack_id, "spec", release=release)
-        created = _check_neighbors(tx, created, None)
+        created = _check_neighbors(tx, open_update(tx, None, created), None)
     return _with_notes(tx, created, storage)
 
 
@@ -164,9 +163,7 @@ def update_service(
         # A deploy does not resume a release, because it may be meant for another service.
         if changed.spec == service.spec and changed.canary is not None and changed.canary.is_held:
             changed = resume(tx, changed)
-        check_not_withdrawn(tx, service, changed)
-        restart_dependents(tx, service)
-        changed = _check_neighbors(tx, warn_of_waiting_change(tx, service, changed), service.spec)
+        changed = _check_neighbors(tx, open_update(tx, service, changed), service.spec)
     return _with_notes(tx, changed, storage)
 
 
@@ -378,7 +375,7 @@ def rollback_service(
     is_to_stable = service.update is not None and number in (None, service.update.base_revision)
     if is_to_stable and service.canary is not None and service.canary.phase.keeps_stable:
         # Otherwise, a stack update would go on to release the services that depend on this one.
-        return abort_for_user(tx, service, find_rollback_denial)
+        return abort_canary(tx, service)
     row = _find_rollback_target(tx, service, number)
     if is_same_release(row.spec, service.spec):
         raise failed_precondition(
@@ -406,9 +403,7 @@ def rollback_service(
         rolled_back = revisions.roll_back(
             tx, service, row, "manually requested rollback", automatic=False
         )
-        check_not_withdrawn(tx, service, rolled_back)
-        restart_dependents(tx, service)
-        rolled_back = warn_of_waiting_change(tx, service, rolled_back)
+        rolled_back = open_update(tx, service, rolled_back, row.number)
         rolled_back = _check_neighbors(tx, rolled_back, service.spec)
         start_owners(tx, find(tx, Service, service.id))
     return _with_notes(tx, rolled_back, storage)

@@ -27,7 +27,6 @@ from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain.stacks import describe_kept
 from skep.manager.api.control.core import auto_updates
@@ -65,25 +64,22 @@ from skep.manager.workloads.resources.core.networks import (
     deploy_networks,
 )
 from skep.manager.workloads.resources.core.stack_revisions import (
-    Lineage,
     add_revision,
     check_git_commit,
-    list_pending,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.stacks.core import (
     docker_stacks,
     partial_deploy,
-    partial_rollback,
     previews,
-    provenance,
     removal,
-    stack_updates,
 )
 from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
 from skep.manager.workloads.stacks.core.handover.checks import reject_deadlocks
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
 from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
+from skep.manager.workloads.stacks.core.releases.downgrades import reject_downgrades
+from skep.manager.workloads.stacks.core.releases.opening import DeployOpening
 
 
 def deploy_stack(
@@ -146,18 +142,17 @@ class _Deploy:
         self._old = old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
         previews.check(tx, old, request)
         if request.reject_downgrade:
-            partial_rollback.reject_downgrades(tx, old, request.spec, scope.written)
+            reject_downgrades(tx, old, request.spec, scope.written)
         spec = _complete_spec(tx, request, scope)
         self._request = replace(request, spec=spec)
         self._specs = {f"spec.services[{index}]": item for index, item in enumerate(spec.services)}
         self._written = {at: s for at, s in self._specs.items() if scope.is_written(s.name)}
         self._applied = {item.name for item in self._written.values()}
         self._orphans = sorted(service.name for service in _find_orphans(tx, spec))
-        self._pending = provenance.read_pending(tx, old)
-        self._pruned = scope.list_pruned(self._orphans, self._pending, prune=request.prune)
+        self._opening = DeployOpening(tx, old, self._request, scope)
+        self._pruned = scope.list_pruned(self._orphans, self._opening.pruning, prune=request.prune)
         steps = () if request.prune else _list_steps(old, self._orphans)
         self._removed = tuple(sorted({*self._pruned, *steps}))
-        self._lineage = provenance.find_lineage(tx, old, self._pending, spec, self._applied)
 
     def check(self) -> tuple[str, ...]:
         """Check the specs against the cluster, and return the warnings about their backups."""
@@ -217,15 +212,15 @@ class _Deploy:
 
     def _revise(self, old: Stack) -> Stack:
         tx, request, scope = self._tx, self._request, self._scope
-        removed = tuple(name for name in self._removed if not self._pending.is_pruning(name))
+        removed = tuple(name for name in self._removed if name not in self._opening.pruning)
         if (
             _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec)
-            and set(removed) <= set(list_pending(tx, old))
+            and not (removed or scope.undone)
             and not _has_diverged(tx, old, self._written.values(), is_rollback=request.rollback)
         ):
             return old
         old, restored = docker_stacks.with_completion(tx, old), scope.restored
-        stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old), watch=None)
+        stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old))
         tx.update(stack)
         add_revision(
             tx,
@@ -235,7 +230,7 @@ class _Deploy:
             restored=restored,
             request=request,
             removed=removed,
-            lineage=Lineage(undoes=scope.undoes) if scope.undoes else self._lineage,
+            undoes=tuple(dict.fromkeys(release.number for release in scope.undone)),
         )
         return stack
 
@@ -249,23 +244,18 @@ class _Deploy:
         return tuple(created)
 
     def release(self, stack: Stack) -> DeployStackResponse:
-        """Write the services, start the stack's update, and return what becomes of each service."""
+        """Write the services, open the release, and return what becomes of each service."""
         tx, request, removed, applied = self._tx, self._request, self._removed, self._applied
-        writer = _ServiceWriter(tx, stack, request, self._new_id)
+        writer = _ServiceWriter(tx, stack, request, self._new_id, self._opening.waiting)
         results = [writer.try_write(spec, field) for field, spec in self._written.items()]
         writer.update_partners(skipped={*applied, *removed})
         evidence_notes = warn_of_missing_evidence(tx, writer.updated)
-        is_revised = self._old is None or self._old.revision != stack.revision
-        if all(results) and (is_revised or writer.before or removed or _is_unfinished(stack)):
-            update = stack_updates.start_update(
-                tx, stack, writer.before, removed, request, pending=self._pending, written=applied
-            )
-            update = replace(update, kept=self._scope.kept)
-            tx.update(stack := replace(stack, update=update, suspended_update=None))
+        notes = self._opening.open(stack, writer.before, removed) if all(results) else ()
         return DeployStackResponse(
             stack=stack,
             evidence_notes=evidence_notes,
-            spec_notes=list_consequences(tx, writer.old)
+            spec_notes=notes
+            + list_consequences(tx, writer.old)
             + auto_updates.list_notes(tx, stack.id, writer.old),
             created=tuple(writer.created),
             updated=tuple(writer.updated),
@@ -288,27 +278,22 @@ def _mark_abandoned_images(
     failed_images.mark_failed(tx, old.name, abandoned, restored.services, failure)
 
 
-def _is_unfinished(stack: Stack) -> bool:
-    """Return whether the stack's last update failed.
-
-    Deploying the same spec then retries the update, or accepts the rolled-back state as the desired
-    state.
-    """
-    state = None if stack.update is None else stack.update.state
-    return state is UpdateState.ROLLBACK_COMPLETED or (state is not None and state.is_paused)
-
-
 class _ServiceWriter:
     """Writes the services of a stack and records the outcome for each.
 
-    `before` maps each changed service to its previous revision, or to None if it is new. `old`
+    `before` maps each changed service to its previous row, or to None if it is new. `old`
     does the same for the spec of every service.
     """
 
     def __init__(
-        self, tx: Transaction, stack: Stack, request: DeployStackRequest, new_id: NewId
+        self,
+        tx: Transaction,
+        stack: Stack,
+        request: DeployStackRequest,
+        new_id: NewId,
+        waiting: Container[str],
     ) -> None:
-        self.before: dict[str, int | None] = {}
+        self.before: dict[str, Service | None] = {}
         self.old: dict[str, ServiceSpec | None] = {}
         self.created: list[str] = []
         self.updated: list[str] = []
@@ -319,13 +304,7 @@ class _ServiceWriter:
         self._stack = stack
         self._new_id = new_id
         self._is_rollback = request.rollback
-        update = stack.update
-        is_same = update is not None and update.revision == stack.revision
-        self._waiting = {
-            change.name
-            for change in (update.services if update is not None and is_same else ())
-            if change.is_waiting and update is not None and update.state is UpdateState.UPDATING
-        }
+        self._waiting = waiting
 
     def try_write(self, spec: ServiceSpec, field: str) -> bool:
         """Create or update a service. Return False if an error was collected instead."""
@@ -380,25 +359,9 @@ class _ServiceWriter:
             # The file may now declare the count that the service was scaled to.
             if (declared := with_writers(self._tx, service)) is not service:
                 self._tx.update(declared)
-            if self._is_unproven(service):
-                self.before[spec.name] = service.released_revision
         else:
-            self.before[spec.name] = service.released_revision
+            self.before[spec.name] = service
             self.updated.append(spec.name)
-
-    def _is_unproven(self, service: Service) -> bool:
-        """Return whether the deploy must wait for an unchanged service that no update watches.
-
-        Its release has begun outside of the stack, or it was about to be pruned.
-        """
-        if self._is_rollback and service.spec.mode.is_job:
-            return False  # A rollback does not run jobs, so their earlier runs do not concern it.
-        update = self._stack.unfinished_update
-        is_undecided = service.canary is not None and service.canary.phase.is_undecided
-        if not is_undecided and (update is None or service.name not in update.removed):
-            return False
-        changes = () if update is None else update.services
-        return all(change.name != service.name for change in changes)
 
 
 def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
@@ -499,7 +462,8 @@ def _has_diverged(
 
     Services that the stack's update has not reached yet do not count.
     """
-    waiting = set(list_pending(tx, stack))
+    changes = () if stack.update is None else stack.update.services
+    waiting = {change.name for change in changes if change.is_pending}
     services = ((spec, tx.named(Service, spec.name)) for spec in specs if spec.name not in waiting)
     return any(
         not (is_same_release(row.spec, spec) if row else is_rollback and spec.runs_on_deploy)

@@ -17,8 +17,8 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.endpoints.core.canary import divide_traffic
 from skep.manager.orchestration.services import canary as transitions
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.resources.core.evidence_sources import EvidenceSource
+from skep.manager.workloads.stacks.core.continuation import abort_canary
 
 OUTDATED_ROUTER = (
     "the ingress router does not count requests by revision; run 'skep ingress enable' again, "
@@ -126,4 +126,4 @@ def apply_decision(
         case Action.WITHDRAW:
             transitions.withdraw(tx, service, decision.verdict)
         case Action.ROLL_BACK:
-            transitions.abort(tx, service, decision.verdict, find_rollback_denial)
+            abort_canary(tx, service, decision.verdict)

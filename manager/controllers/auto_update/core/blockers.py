@@ -55,7 +55,7 @@ def _list_undecided(stack: Stack, services: Sequence[Service]) -> Iterator[str]:
     for service in services:
         if service.is_awaiting_promotion:
             yield f"the release of {service.name} is awaiting approval"
-    for update in filter(None, (stack.update, stack.suspended_update)):
+    if (update := stack.update) is not None:
         if update.state.is_paused:
             yield f"the release of revision {update.revision} is paused"
         if update.state.is_active:

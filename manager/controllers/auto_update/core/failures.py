@@ -16,8 +16,6 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import RunSpec, ServiceSpec, with_digest_of
-from skep.domain.stackhistory import with_outcomes
-from skep.domain.undo import released_spec
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.images.core.digests import image_of
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
@@ -70,11 +68,12 @@ def _scan_stack(view: View, stack: Stack) -> _Abandoned:
 
     The deploy may have failed in a pre-start step, before any service got the digest.
     """
-    rows = {row.number: row for row in with_outcomes(revisions_of(view, stack))}
+    rows = {row.number: row for row in revisions_of(view, stack)}
     for row in rows.values():
         if row.abandoned_at_ns is not None and (previous := rows.get(row.predecessor)):
-            before = released_spec(previous.spec, row.released).services
-            good = {spec.task.run.image_digest for spec in before}
+            while previous.outcome is RevisionOutcome.REPLACED and previous.predecessor in rows:
+                previous = rows[previous.predecessor]
+            good = {spec.task.run.image_digest for spec in previous.spec.services}
             for spec in row.spec.services:
                 if spec.task.run.image_digest not in good:
                     yield row.number, spec

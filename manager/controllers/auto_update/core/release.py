@@ -10,7 +10,7 @@ from skep.domain.base import lookup, pairs, replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.options.option import with_value
 from skep.domain.releases import RELEASE, step_jobs
-from skep.domain.reverts import by_name
+from skep.domain.revisions import by_name
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import ServiceSpec, StackSpec, with_digest_of

@@ -12,6 +12,7 @@ from skep.domain.base import replace
 from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.objects import Cluster, Object, Revision
 from skep.domain.rows.operations import Operation, OperationKind
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import StackRevision
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.tables import View
@@ -55,7 +56,7 @@ def check_compatible(tx: Transaction) -> None:
 def _starts_work(row: Object | None) -> bool:
     if isinstance(row, Operation):
         return row.kind in _DATA_OPERATIONS
-    return isinstance(row, Revision | StackRevision)
+    return isinstance(row, Revision | StackRevision | Release)
 
 
 def get_level(view: View) -> int:

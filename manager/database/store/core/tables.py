@@ -37,6 +37,7 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User
 from skep.domain.spec.service import NAMESPACE
@@ -79,6 +80,7 @@ TABLES: Mapping[str, type[Object]] = {
     "registry_usage": RegistryUsage,
     "git_source": GitSource,
     "stack_keys": StackKeys,
+    "release": Release,
 }
 """All tables by their on-disk name, in snapshot order."""
 
@@ -139,6 +141,9 @@ class View(Protocol):
     def revisions_of(self, service_id: str) -> Iterable[Revision]:
         """Return a service's retained revisions."""
 
+    def releases_of(self, stack_id: str) -> Iterable[Release]:
+        """Return a stack's releases, in any order."""
+
     def dependents_of(self, service_name: str) -> Iterable[Service]:
         """Return the services whose current spec joins a namespace of a service, in any order."""
 
@@ -159,6 +164,7 @@ class Tables:
         self._extra: dict[ServiceId, dict[str, Task]] = {}
         self._by_node: dict[NodeId, dict[str, Task]] = {}
         self._revisions: dict[ServiceId, dict[str, Revision]] = {}
+        self._releases: dict[str, dict[str, Release]] = {}
         self._dependents: dict[str, dict[str, Service]] = {}
         self._bound: dict[str, dict[str, Task]] = {}
         self._with_affinity: dict[str, dict[str, Object]] = {}
@@ -194,6 +200,9 @@ class Tables:
 
     def revisions_of(self, service_id: str) -> ValuesView[Revision]:
         return self._revisions.get(ServiceId(service_id), {}).values()
+
+    def releases_of(self, stack_id: str) -> ValuesView[Release]:
+        return self._releases.get(stack_id, {}).values()
 
     def dependents_of(self, service_name: str) -> ValuesView[Service]:
         return self._dependents.get(service_name, {}).values()
@@ -245,6 +254,8 @@ class Tables:
                 self._bound.setdefault(owner_id, {})[row.id] = row
         elif type(row) is Revision:
             self._revisions.setdefault(row.service_id, {})[row.id] = row
+        elif type(row) is Release:
+            self._releases.setdefault(row.stack_id, {})[row.id] = row
         elif type(row) is IdempotencyRecord:
             self.responses_bytes += len(row.response)
 
@@ -259,17 +270,22 @@ class Tables:
                 for owner in owners_of(row.spec):
                     _drop(self._dependents, owner, row.id)
         elif type(row) is Task:
-            _drop(self._by_service, row.service_id, row.id)
-            if row.is_extra:
-                _drop(self._extra, row.service_id, row.id)
-            if row.node_id is not None:
-                _drop(self._by_node, row.node_id, row.id)
-            for owner_id in row.owner_task_ids:
-                _drop(self._bound, owner_id, row.id)
+            self._unindex_task(row)
         elif type(row) is Revision:
             _drop(self._revisions, row.service_id, row.id)
+        elif type(row) is Release:
+            _drop(self._releases, row.stack_id, row.id)
         elif type(row) is IdempotencyRecord:
             self.responses_bytes -= len(row.response)
+
+    def _unindex_task(self, row: Task) -> None:
+        _drop(self._by_service, row.service_id, row.id)
+        if row.is_extra:
+            _drop(self._extra, row.service_id, row.id)
+        if row.node_id is not None:
+            _drop(self._by_node, row.node_id, row.id)
+        for owner_id in row.owner_task_ids:
+            _drop(self._bound, owner_id, row.id)
 
     def check_invariants(self) -> None:
         """Verify the indexes against the tables. Used by tests and the simulator."""
@@ -281,6 +297,8 @@ class Tables:
         assert self.responses_bytes == sum(response_sizes)
         revisions = {id_ for rows in self._revisions.values() for id_ in rows}
         assert revisions == set(self._objects[Revision])
+        releases = {id_ for rows in self._releases.values() for id_ in rows}
+        assert releases == set(self._objects[Release])
         placed = {id_ for id_, task in tasks.items() if task.node_id is not None}
         assert {id_ for rows in self._by_node.values() for id_ in rows} == placed
         bound = {(owner, id_) for id_, task in tasks.items() for owner in task.owner_task_ids}

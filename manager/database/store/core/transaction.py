@@ -15,6 +15,7 @@ from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.groups import owners_of
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Object, Revision, Service, Task
+from skep.domain.rows.releases import Release
 from skep.domain.rows.states import desired_order, order
 from skep.domain.spec.service import NAMESPACE
 from skep.errors import CallError, Rejected
@@ -97,6 +98,10 @@ class Transaction:
     def revisions_of(self, service_id: str) -> list[Revision]:
         rows = self._base.revisions_of(service_id)
         return self._merge(Revision, rows, lambda row: row.service_id == service_id)
+
+    def releases_of(self, stack_id: str) -> list[Release]:
+        rows = self._base.releases_of(stack_id)
+        return self._merge(Release, rows, lambda row: row.stack_id == stack_id)
 
     def dependents_of(self, service_name: str) -> list[Service]:
         written = self._by_kind.get(Service, {})

@@ -34,7 +34,7 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     slots_of,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
-from skep.manager.orchestration.services.canary_status import as_promoted
+from skep.manager.orchestration.services.canary_status import as_failed, as_promoted
 
 _EXITED = (TaskState.FAILED, TaskState.REJECTED, TaskState.COMPLETE)
 
@@ -119,11 +119,12 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
     assert canary is not None, snapshot.service
     if target := _find_single_writer_volume(snapshot):
         if canary.phase.is_undecided:
-            plan.rollback_reason = (
+            verdict = (
                 f"two revisions cannot run at once, because the anonymous volume {target} of a "
                 "single replica is single-writer storage; use the 'rolling' strategy, or set "
                 "'x-scratch-volumes: true' if its data is disposable"
             )
+            plan.update = as_failed(status, verdict, snapshot.now_ns)
         else:
             plan.update = replace(status, canary=replace(canary, phase=CanaryPhase.PROMOTED))
         return
@@ -131,8 +132,9 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
         return
     if failure := _find_crash(track) or _find_overdue(track, canary, plan):
         task, problem = failure
-        plan.rollback_reason = f"task {task.name} ({task.id[:12]}) of the new revision " + problem
-        plan.update = replace(status, cause=task.status.cause, failed_slots=(task.slot,))
+        reason = f"task {task.name} ({task.id[:12]}) of the new revision " + problem
+        status = replace(status, cause=task.status.cause, failed_slots=(task.slot,))
+        plan.update = as_failed(status, reason, snapshot.now_ns)
     else:
         changed = _next_status(snapshot, status, track, plan)
         has_share = CanaryPhase.RUNNING in (canary.phase, changed.phase)

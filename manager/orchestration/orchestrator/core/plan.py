@@ -10,7 +10,7 @@ from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.stop_checks import StopCheckRequest
-from skep.domain.rows.updates import UpdateStatus
+from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.command import task_weight
@@ -80,8 +80,6 @@ class Plan:
     """Store time at which to run another pass even if nothing changes."""
     update: UpdateStatus | None = None
     """The service's new update status."""
-    rollback_reason: Text | None = None
-    """If set, requests a rollback to the spec from before the update, for this reason."""
     job: JobStatus | None = None
     """The service's new job status."""
     one_off: Service | None = None
@@ -127,9 +125,14 @@ class Plan:
         return {k: task for decision in self.decisions for k, task in decision.updated.items()}
 
     @property
+    def has_failed(self) -> bool:
+        """Whether this pass fails the service's update."""
+        return self.update is not None and self.update.state is UpdateState.PAUSED
+
+    @property
     def is_empty(self) -> bool:
         """Whether there is nothing to write."""
         has_decided = any(decision.created or decision.updated for decision in self.decisions)
-        is_unchanged = self.update is None and self.rollback_reason is None and self.job is None
+        is_unchanged = self.update is None and self.job is None
         is_unchanged = is_unchanged and self.budget_wait is None and self.holds is None
         return not has_decided and is_unchanged and self.one_off is None and not self.is_dequeued

@@ -162,7 +162,7 @@ def _reconcile_running(snapshot: Snapshot, plan: Plan) -> Plan:
 def _reconcile_canary(snapshot: Snapshot, stable: Track, canary: Track, plan: Plan) -> Plan:
     """Reconcile both revisions of a release. Only the stable one has a disruption budget."""
     advance_canary(snapshot, canary, plan)
-    if plan.rollback_reason is None:
+    if not plan.has_failed:
         unlimited = dataclasses.replace(canary.snapshot, budget=lambda: None)
         _reconcile_track(stable, plan)
         _reconcile_track(dataclasses.replace(canary, snapshot=unlimited), plan)
@@ -208,8 +208,8 @@ def _await_owners(
         plan.recheck(snapshot.now_ns + PLACEMENT_RECHECK_NS)
         return plan
     problem = "is stopped" if owner.is_stopped else "has exited and is not restarted"
-    reason = f"its owner {owner.name} {problem}; to start it: skep restart service/{owner.name}"
-    plan.update, plan.rollback_reason = give_up_update(snapshot, status, slots, reason)
+    reason = f"no owner: {owner.name} {problem}; to start it: skep restart service/{owner.name}"
+    plan.update = give_up_update(snapshot, status, slots, reason)
     return plan
 
 
@@ -223,9 +223,9 @@ def _reconcile_track(track: Track, plan: Plan) -> Plan:
         if snapshot.is_held
         else advance_update(snapshot, retained, desired.count, plan)
     )
-    if plan.rollback_reason is not None:
-        # The next pass uses the rolled-back spec, so do not start anything for the current spec.
-        return Plan(update=plan.update, rollback_reason=plan.rollback_reason)
+    if plan.has_failed:
+        # The release may restore another spec, so do not start anything for the current one.
+        return Plan(update=plan.update)
     # Most slots need no action.
     unconverged = [slot for slot in retained.values() if not _is_converged(snapshot, slot)]
     moving = sum(1 for slot in unconverged if is_moving(snapshot, slot))

@@ -95,7 +95,7 @@ def advance_update(
         return _await_dependency(snapshot, updates, plan)
     status = _with_failures(snapshot, status, updates)
     if _has_failed(status, updates, count):
-        plan.update, plan.rollback_reason = _handle_failure(snapshot, status, updates)
+        plan.update = _handle_failure(snapshot, status, updates)
         return UpdateStep()
     status = _with_proof(snapshot, status, updates)
     created = count - len(slots)
@@ -199,21 +199,21 @@ def _excused_slots(updates: list[SlotUpdate]) -> set[int]:
 
 def _handle_failure(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
-) -> tuple[UpdateStatus, Text | None]:
-    """Return the status of a failed update, and the rollback reason if the policy requires one."""
+) -> UpdateStatus:
+    """Return the status of a failed update."""
     reasons = [update.reason for update in updates if update.reason]
     subjects = (
         join_text("; ", reasons[:NAMED_LIMIT]) or f"slots {_failed_slot_names(snapshot, status)}"
     )
     reason = "failure or early termination of " + subjects
     cause = next((update.cause for update in updates if update.cause is not None), None)
-    return _end_as_failed(snapshot, replace(status, reason=reason, cause=cause), "due to " + reason)
+    return _end_as_failed(snapshot, replace(status, reason=reason, cause=cause))
 
 
 def give_up_update(
     snapshot: Snapshot, status: UpdateStatus, slots: Collection[int], reason: str
-) -> tuple[UpdateStatus, Text | None]:
-    """End an update that cannot reach some slots, and return the same as `_handle_failure`.
+) -> UpdateStatus:
+    """End an update that cannot reach some slots, and return its status.
 
     A rollback has nothing left to do if no task of another revision is desired.
     """
@@ -221,24 +221,22 @@ def give_up_update(
     if status.state.is_rollback and all(
         t.revision == target for t in snapshot.tasks if t.is_wanted
     ):
-        return _completed_status(snapshot, status), None
+        return _completed_status(snapshot, status)
     failed = tuple(sorted({*status.failed_slots, *slots}))
     status = replace(status, failed_slots=failed, reason=reason)
     if status.policy.failure_action is FailureAction.CONTINUE:
-        return _completed_status(snapshot, status), None
-    return _end_as_failed(snapshot, status, f"because {reason}")
+        return _completed_status(snapshot, status)
+    return _end_as_failed(snapshot, status)
 
 
-def _end_as_failed(
-    snapshot: Snapshot, status: UpdateStatus, explanation: Text
-) -> tuple[UpdateStatus, Text | None]:
-    if status.state is UpdateState.ROLLBACK_STARTED:
-        paused, message = UpdateState.ROLLBACK_PAUSED, "rollback paused " + explanation
-    else:
-        paused, message = UpdateState.PAUSED, "update paused " + explanation
-        if status.policy.failure_action is FailureAction.ROLLBACK:
-            return status, "update rolled back " + explanation
-    return replace(status, state=paused, message=message, finished_at_ns=snapshot.now_ns), None
+def _end_as_failed(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
+    is_rollback = status.state.is_rollback
+    return replace(
+        status,
+        state=UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED,
+        message=f"{'rollback' if is_rollback else 'update'} paused due to " + status.reason,
+        finished_at_ns=snapshot.now_ns,
+    )
 
 
 def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> bool:

@@ -145,10 +145,8 @@ class _Claims:
             specs = [spec for service in services for spec, _ in specs_needed(view, service)]
             if (row := view.named(Stack, stack)) is not None:
                 specs += row.spec.services
-                number = row.update.base_revision if row.update else None
-                base = view.get(StackRevision, stack_revision_id(row.id, number or 0))
-                if base is not None and row.update is not None and row.update.state.is_on_trial:
-                    specs += base.spec.services
+                releases = (item for item in view.releases_of(row.id) if item.is_open)
+                specs += (spec for release in releases for spec in release.list_specs())
             uses = (use for spec in specs for use in _list_volumes(spec, stack))
             self._names[stack] = frozenset(name for name, _ in uses)
         return self._names[stack]

@@ -27,6 +27,7 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, Permissions, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
@@ -55,7 +56,7 @@ from skep.manager.workloads.authorization.core.spec_permissions import check_spe
 from skep.manager.workloads.resources.core.volumes import only_changes_removed_volumes
 
 # Rows that are written as a side effect of other changes.
-_BOOKKEEPING_KINDS = (IdempotencyRecord, Revision, StackRevision, AuditEntry)
+_BOOKKEEPING_KINDS = (IdempotencyRecord, Revision, StackRevision, Release, AuditEntry)
 
 
 def limited_user(view: View, caller: Caller | None) -> User | None:

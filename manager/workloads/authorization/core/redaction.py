@@ -30,6 +30,7 @@ from skep.domain.messages.planning import PlannedService
 from skep.domain.rows.git import GitView
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import User
 from skep.domain.spec.service import NAMESPACE
@@ -250,6 +251,9 @@ class RedactedView:
 
     def revisions_of(self, service_id: str) -> Iterable[Revision]:
         return [self._redact(row) for row in self._view.revisions_of(service_id)]
+
+    def releases_of(self, stack_id: str) -> Iterable[Release]:
+        return ()  # They hold whole specs, and no client reads them.
 
     def dependents_of(self, service_name: str) -> Iterable[Service]:
         return [self._redact(row) for row in self._view.dependents_of(service_name)]

@@ -26,7 +26,7 @@ from skep.manager.workloads.authorization.core.spec_permissions import check_spe
 
 
 def find_rollback_denial(view: View, service: Service, revision: Revision) -> str:
-    """Return why a revision of a service may not be restored, or "". See `RollbackGuard`."""
+    """Return why a revision of a service may not be restored, or ""."""
     # A rollback is not on trial, and so starts no further tasks with the current spec.
     restored = replace(service, spec=revision.spec, update=None)
     try:

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from skep.domain.base import ServiceId
 from skep.domain.checks.secret_variables import decode_secrets
 from skep.domain.identity import Caller
-from skep.domain.releases import is_same_version
 from skep.domain.rows.objects import Revision, Secret, Service, revision_id
-from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.releases import Release
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.secret_variables import variable_secrets
 from skep.domain.spec.service import ServiceSpec
@@ -25,7 +25,6 @@ from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import UNKNOWN_USER, find_user
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core import (
     external,
     node_costs,
@@ -84,50 +83,40 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
 
 
 def check_deferred_step(
-    step: Transaction, before: View, stack: Stack, caller: Caller, *, rollback: bool
+    step: Transaction, before: View, release: Release, caller: Caller, *, rollback: bool
 ) -> None:
-    """Reject a step of a stack update that its author is not allowed to make.
+    """Reject a step of a release that its author is not allowed to take.
+
+    A committed release has freed the quota that the previous specs used, so its rollback is not
+    exempt from any check.
 
     Args:
         step: The writes of the step.
         before: The state before the step.
-        stack: The stack before the step.
-        caller: The author of the update.
+        release: The release before the step.
+        caller: The author of the release.
         rollback: Whether the step is part of an automatic rollback.
 
     Raises:
         CallError: A write is not allowed, or the author has been removed.
     """
+    stack = before.get(Stack, release.stack_id)
+    assert stack is not None, release.id
     if rollback:
         _check_rollback(step, before, stack, caller)
-    else:
-        _check_as(step, before, _find_user(before, caller, stack))
-
-
-def check_late_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
-    """Reject the rollback of a completed release unless its author could request it now.
-
-    The release has freed the quota that the previous revision used, so this rollback is not exempt
-    from any check. The arguments are those of `check_deferred_step`.
-
-    Raises:
-        CallError: A write is not allowed, or the author has been removed.
-    """
-    _check_rollback(step, before, stack, caller)
-    after = step.get(Stack, stack.id)
-    assert after is not None, stack.id
-    assert stack.update is not None, stack.id
+    if rollback and release.is_open:
+        return
     user = _find_user(before, caller, stack)
     _check_as(step, before, user)
-    # Later steps recreate the services that the release has pruned.
-    later = Transaction(step, step.now_ns)
-    later.caller = caller
-    for spec in after.spec.services:
-        is_gone = spec.name in stack.update.removed and step.named(Service, spec.name) is None
-        if is_gone and not spec.runs_on_deploy:
-            service_id = ServiceId(f"restored.{spec.name}")
-            later.create(Service(id=service_id, name=spec.name, spec=spec, stack_id=stack.id))
-    _check_as(later, step, user)
+    if rollback:
+        # Later steps recreate the services that the release has pruned.
+        later = Transaction(step, step.now_ns)
+        later.caller = caller
+        for spec in (c.before for c in release.changes if c.before and c.after is None):
+            if step.named(Service, spec.name) is None and not spec.runs_on_deploy:
+                service_id = ServiceId(f"restored.{spec.name}")
+                later.create(Service(id=service_id, name=spec.name, spec=spec, stack_id=stack.id))
+        _check_as(later, step, user)
 
 
 def _check_as(step: Transaction, before: View, user: User | None) -> None:
@@ -135,29 +124,11 @@ def _check_as(step: Transaction, before: View, user: User | None) -> None:
 
 
 def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
-    """Authorize the specs in a rollback.
-
-    A spec that has never been deployed may come from a revision that was never authorized. It must
-    be allowed both for the author and for a deployer of the stack.
-    """
-    assert stack.update is not None, stack.id
-    owners, after = Owners(step), step.get(Stack, stack.id) or stack
-    restored = step.get(StackRevision, stack_revision_id(after.id, after.revision))
-    is_checked = restored is not None and restored.is_checked
+    """Authorize a rollback. Its specs come from running services, so they were allowed once."""
+    owners = Owners(step)
     for old, new in step.rows():
         if not isinstance(new, Service):
             continue
-        if isinstance(old, Service):
-            has_run = old.spec == new.spec or revisions.has_run(before, old, new.spec)
-            # An earlier version with later settings consists of two specs that were authorized.
-            has_run |= is_checked and any(
-                is_same_version(row.spec, new.spec) for row in before.revisions_of(old.id)
-            )
-        else:
-            has_run = new.name in stack.update.restorable
-        if not has_run:
-            _check_as(step, before, _find_user(before, caller, stack))
-            permissions.check_service(step, permissions.stack_deployer(stack.name), old, new)
         previous = old if isinstance(old, Service) else None
         check_restored_hosts(owners, previous, new)
         row = step.get(Revision, revision_id(new.id, new.revision))

@@ -24,6 +24,7 @@ from skep.domain.rows.images import (
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.problems import Problem
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import User
 from skep.domain.spec.imagename import BUILTIN_REGISTRY, ImageName, parse_builtin_image
@@ -188,7 +189,8 @@ def remove_image(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     """
     image = find(tx, Image, request.ref)
     services = {row.service_id for row in tx.all(Revision) if image.id in images_of(row)}
-    stacks = {row.stack_id for row in tx.all(StackRevision) if image.id in images_of(row)}
+    history: list[StackRevision | Release] = [*tx.all(StackRevision), *tx.all(Release)]
+    stacks = {row.stack_id for row in history if image.id in images_of(row)}
     names = [row.name for row in tx.all(Service) if row.id in services]
     names += [f"stack {row.name}" for row in tx.all(Stack) if row.id in stacks and not names]
     if names:

@@ -10,17 +10,20 @@ from collections.abc import Iterable, Iterator
 
 from skep.domain.rows.images import builtin_images, image_id
 from skep.domain.rows.objects import Object, Revision
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import View
 
 
 def images_of(row: Object | None) -> Iterator[str]:
-    """Yield the IDs of the images that a service or stack revision refers to."""
+    """Yield the IDs of the images that a revision or a release refers to."""
     specs: Iterable[ServiceSpec] = ()
     if isinstance(row, Revision):
         specs = (row.spec,)
     elif isinstance(row, StackRevision):
+        specs = row.spec.services
+    elif isinstance(row, Release):
         specs = row.list_specs()
     for spec in specs:
         for name in builtin_images(spec):
@@ -30,7 +33,7 @@ def images_of(row: Object | None) -> Iterator[str]:
 class UsedImages:
     """Image reference counts, with one reference per revision."""
 
-    kinds: tuple[type[Object], ...] = (Revision, StackRevision)
+    kinds: tuple[type[Object], ...] = (Revision, StackRevision, Release)
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()

@@ -1,11 +1,10 @@
-"""Checks that a canary or blue-green release is safe to start or to replace."""
+"""Checks that a canary or blue-green release is safe to start."""
 
 from __future__ import annotations
 
 from skep.domain.checks.canary import check_can_run_alongside
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.storage import may_retain_anonymous_volumes, named_targets
 from skep.manager.database.rpc.errors import failed_precondition
@@ -37,26 +36,6 @@ def check_release(view: View, old: Service, new: Service, field: str) -> None:
     check_can_run_alongside(new.spec, stable, field, has_image_volume=has_image_volume)
     if old.canary is None or not old.canary.phase.keeps_stable:
         _check_stable_tasks(view, old, status, field)
-
-
-def check_not_withdrawn(view: View, old: Service, new: Service) -> None:
-    """Raise CallError if a change to one service drops a release that its stack is waiting for.
-
-    The stack's deploy would otherwise update the dependent services, and report success.
-    """
-    if old.canary is None or not old.canary.phase.keeps_stable:
-        return
-    if new.canary is not None or new.task_revision == old.task_revision:
-        return
-    stack = view.get(Stack, old.stack_id or "")
-    if stack is None or stack.update is None or stack.update.state is not UpdateState.UPDATING:
-        return
-    if any(change.name == old.name for change in stack.update.services):
-        raise failed_precondition(
-            f"the deploy of stack {stack.name!r} is waiting for the release of service "
-            f"{old.name!r}, which this change would discard; first run 'skep service rollback "
-            f"{old.name}', or deploy the stack again"
-        )
 
 
 def _check_stable_tasks(view: View, service: Service, status: CanaryStatus, field: str) -> None:

@@ -31,6 +31,7 @@ from skep.domain.messages.files import (
 )
 from skep.domain.project import display
 from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.secret_variables import bind_secrets, find_by_name, variable_secrets
 from skep.domain.spec.service import ServiceSpec
@@ -222,7 +223,8 @@ def remove_unused(tx: Transaction, ids: Collection[str]) -> None:
 def _find_used(view: View) -> set[str]:
     specs = [service.spec for service in view.all(Service)]
     specs += [row.spec for row in view.all(Revision)]
-    specs += [service_spec for row in view.all(StackRevision) for service_spec in row.list_specs()]
+    specs += [spec for row in view.all(StackRevision) for spec in row.spec.services]
+    specs += [spec for row in view.all(Release) for spec in row.list_specs()]
     return {use.id for spec in specs for _, use in revisions.files_of(spec)}
 
 
@@ -469,11 +471,15 @@ def _find_expired_content(view: View, stack: Stack) -> set[str]:
     expired: set[str] = set()
     size_bytes = complete = 0
     for revision in revisions_of(view, stack):
-        mounts = (mount for spec in revision.list_specs() for mount in spec.task.run.mounts)
+        mounts = (mount for spec in revision.spec.services for mount in spec.task.run.mounts)
         ids = {use.id for use in content_of(mounts)} - kept - expired
         size_bytes += sum(len(row.spec.data) for id_ in ids if (row := view.get(Secret, id_)))
         is_kept = complete < 2 or size_bytes <= HISTORY_LIMIT_BYTES
         (kept if is_kept else expired).update(ids)
         complete += revision.number <= stack.complete_revision and not revision.failure
-    specs = (*list_needed_specs(view), *stack.spec.services) if expired else ()
+    # The latest release can be undone, however old the revisions before it are.
+    releases = sorted(view.releases_of(stack.id), key=lambda row: -row.position)
+    needed = (row for row in releases if row.is_open or row is releases[0])
+    restorable = (spec for row in needed for spec in row.list_specs())
+    specs = (*list_needed_specs(view), *stack.spec.services, *restorable) if expired else ()
     return expired - {use.id for spec in specs for _, use in files_of(spec)}

@@ -1,19 +1,15 @@
-"""Determines how each release in the history of a stack or a service has ended, or where it stands.
-
-A stack revision can outlive its deploy: its canary stays undecided while later deploys change other
-services. Its outcome therefore also depends on the service revisions that have its number.
-"""
+"""Determines the outcome of each release in the history of a stack or a service."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from skep.domain.base import replace
 from skep.domain.rows.canary import CanaryPhase
 from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
-from skep.domain.stackhistory import with_outcomes
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.stack_revisions import list_pending
 
@@ -23,7 +19,7 @@ OPEN_OUTCOMES = (
     RevisionOutcome.IN_PROGRESS,
 )
 _UNRELEASED = (RevisionOutcome.ABORTED, RevisionOutcome.NEVER_PROMOTED)
-# The outcomes of a service that also apply to an unfinished stack revision, by precedence.
+# The outcomes of a service that also apply to a Docker client's revision, by precedence.
 _DECISIVE = (*_UNRELEASED, RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED, *OPEN_OUTCOMES)
 
 
@@ -57,16 +53,18 @@ def list_stack_history(
     view: View, stack: Stack, revisions: Sequence[StackRevision]
 ) -> tuple[StackRevision, ...]:
     """Return a stack's `revisions`, latest first, with their outcomes."""
-    services = list_stack_service_history(view, stack)
-    history: list[StackRevision] = []
-    for row in with_outcomes(revisions):
-        if not history:
-            row = replace(row, skipped=list_pending(view, stack, is_own=True))
-        elif row.skipped:
-            # A deploy continues while later ones change other services.
-            applied = {own.spec.name for own in services if own.number == row.number}
-            row = replace(row, skipped=tuple(name for name in row.skipped if name not in applied))
-        history.append(replace(row, outcome=_refine(stack, row, history, services)))
+    services, history = list_stack_service_history(view, stack), []
+    releases = {
+        row.number: row
+        for row in view.releases_of(stack.id)
+        if row.is_open and row.kind in (ReleaseKind.DEPLOY, ReleaseKind.ROLLBACK)
+        if row.number != stack.complete_revision
+    }
+    for row in revisions:
+        outcomes = {own.outcome for own in services if own.number == row.number}
+        if (release := releases.get(row.number)) is not None:
+            row = replace(row, skipped=list_pending(view, release))
+        history.append(replace(row, outcome=_evaluate_revision(stack, row, release, outcomes)))
     return tuple(history)
 
 
@@ -91,60 +89,28 @@ def _evaluate_state(state: UpdateState) -> RevisionOutcome:
     return RevisionOutcome.IN_PROGRESS if state.is_active else RevisionOutcome.CURRENT
 
 
-def _refine(
-    stack: Stack, row: StackRevision, later: Sequence[StackRevision], services: Sequence[Revision]
-) -> RevisionOutcome | None:
-    """Return the outcome of a stack revision. `later` has the later revisions, latest first."""
-    outcomes = {own.outcome for own in services if own.number == row.number}
-    rollback = next((new for new in later if row.number in new.undoes), None)
-    if row.outcome is RevisionOutcome.ROLLED_BACK and rollback and rollback.partial is not None:
-        return RevisionOutcome.PARTIALLY_ROLLED_BACK
-    if row.outcome in (RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED):
-        return next((outcome for outcome in _UNRELEASED if outcome in outcomes), row.outcome)
-    decisive = next((outcome for outcome in _DECISIVE if outcome in outcomes), None)
-    if not later:
-        return _evaluate_latest(stack, row, decisive)
-    if not row.is_unfinished:
-        return row.outcome
-    if decisive is not None:
-        return decisive
-    if _is_waiting(stack, row):
-        return RevisionOutcome.IN_PROGRESS
-    is_replaced = any(row.number in new.replaces for new in later)
-    if row.skipped or is_replaced or RevisionOutcome.REPLACED in outcomes:
-        return RevisionOutcome.REPLACED
-    return RevisionOutcome.SUPERSEDED
-
-
-def _is_waiting(stack: Stack, row: StackRevision) -> bool:
-    """Return whether a stack's update has yet to apply some of a revision's changes or removals."""
-    update = stack.unfinished_update
-    return update is not None and (
-        any(change.is_waiting and change.revision == row.number for change in update.services)
-        or any(name in update.removed for name in row.removed if name in row.skipped)
-    )
-
-
-def _evaluate_latest(
-    stack: Stack, row: StackRevision, decisive: RevisionOutcome | None
+def _evaluate_revision(
+    stack: Stack,
+    row: StackRevision,
+    release: Release | None,
+    outcomes: Container[RevisionOutcome | None],
 ) -> RevisionOutcome:
-    """Return the outcome of a stack's latest revision, unless that has failed."""
-    update = stack.update
-    if stack.is_down:
+    """Return a stack revision's outcome, given its open release and its services' outcomes."""
+
+    def refine(candidates: Sequence[RevisionOutcome], default: RevisionOutcome) -> RevisionOutcome:
+        return next((outcome for outcome in candidates if outcome in outcomes), default)
+
+    if row.outcome is RevisionOutcome.PARTIALLY_ROLLED_BACK:
+        return row.outcome
+    if row.outcome is not None or row.abandoned_at_ns is not None:
+        return refine(_UNRELEASED, row.outcome or RevisionOutcome.FAILED)
+    if release is not None:
+        is_awaiting, state = release.status.awaiting_promotion, release.status.state
+        outcome = RevisionOutcome.AWAITING_PROMOTION if is_awaiting else _evaluate_state(state)
+        return refine(OPEN_OUTCOMES[:2], outcome) if state.is_active else outcome
+    is_latest = row.number == stack.revision
+    if is_latest and stack.is_down:
         return RevisionOutcome.DOWN
-    if update is None:
-        # A Docker client has deployed it, so each service is updated independently.
-        return decisive or RevisionOutcome.CURRENT
-    if stack.complete_revision == stack.revision and not update.state.is_rollback:
-        return RevisionOutcome.CURRENT
-    if update.state is UpdateState.UPDATING and decisive in OPEN_OUTCOMES[:2]:
-        assert decisive is not None
-        return decisive
-    blocking = (*update.awaiting_promotion, update.failed)
-    numbers = {change.revision for change in update.services if change.name in blocking}
-    is_rolled_out = decisive is None and not row.skipped and update.state.is_on_trial
-    if is_rolled_out and numbers and row.number not in numbers:
-        return RevisionOutcome.CURRENT  # Only an earlier deploy is undecided.
-    if update.awaiting_promotion:
-        return RevisionOutcome.AWAITING_PROMOTION
-    return _evaluate_state(update.state)
+    # Each service that a Docker client deploys is released independently.
+    outcome = RevisionOutcome.CURRENT if is_latest else RevisionOutcome.SUPERSEDED
+    return refine(_DECISIVE, outcome) if row.is_from_docker_api else outcome

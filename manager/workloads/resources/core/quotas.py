@@ -30,6 +30,7 @@ from skep.domain.rows.objects import (
     revision_id,
 )
 from skep.domain.rows.oneoffs import OneOff
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import Usage, User
 from skep.domain.spec.jobs import Overlap
@@ -58,6 +59,7 @@ OWNED: tuple[type[Object], ...] = (
     Registry,
     TaskUser,
     StackRevision,
+    Release,
 )
 # The owner of these rows is an author, such as "deployer anna", and only their handlers set it.
 _AUTHORED = (GitSource, StackKeys)
@@ -162,20 +164,12 @@ def count_of(view: View, row: Object | None) -> Count:
         case Service(one_off=OneOff() as one_off):
             return Count(tasks=int(one_off.finished_at_ns is None), objects=1)
         case Service():
-            times = _max_concurrent_runs(row)
-            if not row.spec.mode.is_counted:
-                return Count(tasks_per_node=times, objects=1)
-            runs = () if row.job is None else row.job.active
-            in_runs = sum(run.desired for run in runs if not run.is_waiting)
-            # A sleeping service keeps its quota, for waking and for watching its queue.
-            replicas = max(row.spec.replicas, int(row.spec.can_sleep))
-            tasks = max(replicas * times, in_runs, _replicas_after_rollback(view, row))
-            if row.canary is not None and row.canary.phase.keeps_stable:
-                # The last step is charged up front, because steps start without a quota check.
-                tasks += count_canary_tasks(row.spec, replicas, -1)
-            return Count(tasks=tasks, objects=1)
+            return _count_service(view, row)
         case Revision() | StackRevision():
             return Count(data_bytes=len(encode(row.spec)))
+        case Release():
+            # The specs after a release are charged as revisions.
+            return Count(data_bytes=sum(len(encode(c.before)) for c in row.changes if c.before))
         case Stack() | GitSource():
             return Count(objects=1, data_bytes=len(encode(row.spec)))
         case Config() | Secret():
@@ -187,6 +181,21 @@ def count_of(view: View, row: Object | None) -> Count:
         case Registry() | TaskUser() | StackKeys():
             return Count(objects=1)
     return _ZERO
+
+
+def _count_service(view: View, row: Service) -> Count:
+    times = _max_concurrent_runs(row)
+    if not row.spec.mode.is_counted:
+        return Count(tasks_per_node=times, objects=1)
+    runs = () if row.job is None else row.job.active
+    in_runs = sum(run.desired for run in runs if not run.is_waiting)
+    # A sleeping service keeps its quota, for waking and for watching its queue.
+    replicas = max(row.spec.replicas, int(row.spec.can_sleep))
+    tasks = max(replicas * times, in_runs, _replicas_after_rollback(view, row))
+    if row.canary is not None and row.canary.phase.keeps_stable:
+        # The last step is charged up front, because steps start without a quota check.
+        tasks += count_canary_tasks(row.spec, replicas, -1)
+    return Count(tasks=tasks, objects=1)
 
 
 def count_tasks(view: View, service: Service) -> int:

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.reverts import by_name
-from skep.domain.revisions import is_same_definition, resolve_revision
+from skep.domain.revisions import by_name, is_same_definition, resolve_revision
 from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import (
-    ReleasedService,
     ServicePrincipal,
     Stack,
     StackRevision,
     stack_revision_id,
 )
-from skep.domain.rows.updates import PartialRollback, UpdateState
+from skep.domain.rows.updates import PartialRollback, RevisionOutcome
 from skep.domain.spec.service import StackSpec, with_digest_of
 from skep.domain.tasktext import Text, edit_text
 from skep.errors import Rejected
@@ -34,18 +32,6 @@ TEXT_LIMIT = 500
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")
 
 
-@dataclass(frozen=True)
-class Lineage:
-    """How a new revision relates to earlier deploys. See the same fields of `StackRevision`."""
-
-    released: tuple[ReleasedService, ...] = ()
-    replaces: tuple[int, ...] = ()
-    undoes: tuple[int, ...] = ()
-
-
-NO_LINEAGE = Lineage()
-
-
 def add_revision(  # noqa: PLR0913 - the fields of the row
     tx: Transaction,
     stack: Stack,
@@ -58,7 +44,7 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
     restored: StackRevision | None = None,
     request: DeployStackRequest | None = None,
     removed: tuple[str, ...] | None = None,
-    lineage: Lineage = NO_LINEAGE,
+    undoes: tuple[int, ...] = (),
 ) -> None:
     """Store a stack's current spec as a revision, and prune old revisions.
 
@@ -73,21 +59,17 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
         restored: For a rollback, the revision that it restores.
         request: The deploy, which provides the message and the Git commit.
         removed: The services that are removed. Defaults to those that have left the spec.
-        lineage: The earlier deploys that it replaces or undoes.
+        undoes: For a rollback, the numbers of the releases that it undoes.
     """
     previous = next(iter(revisions_of(tx, stack)), None)
-    if previous is not None:
-        if versions := shipments.list_versions(tx.base, previous.spec.services):
-            tx.update(previous := replace(previous, file_versions=versions))
-        _record_unfinished(tx, stack, previous)
+    if previous and (versions := shipments.list_versions(tx.base, previous.spec.services)):
+        tx.update(replace(previous, file_versions=versions))
     if removed is None:
         names = {spec.name for spec in stack.spec.services}
         specs = () if previous is None else previous.spec.services
         removed = tuple(s.name for s in specs if s.name not in names and tx.named(Service, s.name))
     source = restored or request
-    # The spec in `restored` may already include the changes that the rollback keeps.
-    stored = None if restored is None else tx.get(StackRevision, restored.id)
-    is_mixed = stored is not None and _differs_from_commit(stack.spec, stored)
+    is_mixed = restored is not None and _differs_from_commit(stack.spec, restored)
     tx.create(
         StackRevision(
             id=stack_revision_id(stack.id, stack.revision),
@@ -107,14 +89,12 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             git_commit="" if source is None else source.git_commit,
             is_dirty=is_mixed or (source is not None and source.is_dirty),
             restores=0 if restored is None else restored.number,
-            undoes=lineage.undoes,
-            released=lineage.released,
-            replaces=lineage.replaces,
+            undoes=undoes,
         )
     )
-    history = revisions_of(tx, stack)
-    needed = _list_needed(stack, history)
-    for row in history:
+    releases = (row for row in tx.releases_of(stack.id) if row.is_open)
+    needed = {stack.complete_revision, *(n for r in releases for n in (r.number, r.predecessor))}
+    for row in revisions_of(tx, stack)[REVISION_HISTORY_LIMIT:]:
         if row.number not in needed:
             tx.remove(StackRevision, row.id)
 
@@ -130,72 +110,33 @@ def _differs_from_commit(spec: StackSpec, restored: StackRevision) -> bool:
     )
 
 
-def list_pending(view: View, stack: Stack, *, is_own: bool = False) -> tuple[str, ...]:
-    """Return the services that a stack's rollout has yet to reach.
-
-    With `is_own`, the waiting changes and removals of earlier deploys are left out.
-    """
-    update = stack.suspended_update or stack.update
-    if update is None or update.is_restart:
-        return ()
-    changes = (c for c in update.services if not is_own or c.revision in (0, stack.revision))
-    latest = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    own = latest.removed if is_own and latest else update.removed
-    rows = (view.named(Service, name) for name in update.removed if name in own)
-    remaining = (
-        row.name for row in rows if row and row.stack_id == stack.id and not row.is_removing
-    )
-    return (*(change.name for change in changes if change.is_waiting), *remaining)
+def list_pending(view: View, release: Release) -> tuple[str, ...]:
+    """Return the services that a release has yet to change or remove."""
+    status = release.status
+    rows = (view.named(Service, name) for name in (status.removed if release.is_open else ()))
+    remaining = (r.name for r in rows if r and r.stack_id == release.stack_id and not r.is_removing)
+    return (*(change.name for change in status.services if change.is_pending), *remaining)
 
 
-def warn_of_waiting_change(view: View, old: Service, new: Service) -> Service:
-    """Return a changed service, with a warning if a waiting deploy is going to overwrite it."""
-    stack = view.get(Stack, new.stack_id or "")
-    update = None if stack is None else stack.unfinished_update
-    if stack is None or update is None or new.revision == old.revision:
-        return new
-    change = next((c for c in update.services if c.name == new.name and c.is_waiting), None)
-    spec = next((spec for spec in stack.spec.services if spec.name == new.name), None)
-    if change is None or change.is_restarted or spec is None or is_same_definition(spec, new.spec):
-        return new
-    note = (
-        f"warning: revision {change.revision or stack.revision} of stack {stack.name} has yet to "
-        f"update {new.name}, and will overwrite this change when it continues; to keep the change, "
-        "add it to the stack file and deploy again"
-    )
-    return replace(new, notes=(*new.notes, note))
+def record_ending(tx: Transaction, release: Release, outcome: RevisionOutcome) -> None:
+    """Record that a release has been replaced or undone, if it has a stack revision."""
+    row = tx.get(StackRevision, stack_revision_id(release.stack_id, release.number))
+    if row is None or not (release.predecessor or release.status.base_revision is None):
+        return
+    abandoned_at_ns = row.abandoned_at_ns
+    if outcome is not RevisionOutcome.REPLACED:
+        abandoned_at_ns = abandoned_at_ns or tx.now_ns
+    elif abandoned_at_ns is not None:
+        outcome = RevisionOutcome.FAILED
+    skipped = (*row.skipped, *list_pending(tx, release))
+    tx.update(replace(row, outcome=outcome, abandoned_at_ns=abandoned_at_ns, skipped=skipped))
 
 
-def _record_unfinished(tx: Transaction, stack: Stack, previous: StackRevision) -> None:
-    """Record how far the rollout of the replaced revision got, unless it has completed."""
-    old = tx.base.get(Stack, stack.id) or stack
-    state = None if old.update is None else old.update.state
-    # A partial rollback counts as complete from its start.
-    is_rolling_back = state in (UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED)
-    if is_rolling_back or previous.number not in (old.complete_revision, stack.complete_revision):
-        skipped = list_pending(tx.base, old, is_own=True)
-        tx.update(replace(previous, is_unfinished=True, skipped=skipped))
-
-
-def record_removals(tx: Transaction, stack: Stack, names: Collection[str]) -> None:
-    """Record that services have been removed, which earlier revisions may have requested."""
-    remaining = set(names)
-    for row in revisions_of(tx, stack) if remaining else ():
-        own = remaining.intersection(row.removed)
-        remaining -= own
-        if own.intersection(row.skipped):
-            tx.update(replace(row, skipped=tuple(name for name in row.skipped if name not in own)))
-
-
-def _list_needed(stack: Stack, history: Sequence[StackRevision]) -> set[int]:
-    """Return the latest revisions, the last complete one, and what it takes to undo deploys."""
-    rows = {row.number: row for row in history}
-    recent = {row.number for row in history[:REVISION_HISTORY_LIMIT]}
-    # The rest of a partial rollback can still be requested.
-    deploys = {*history[0].undoes, *(change.revision for change in stack.list_revocable_changes())}
-    deploys.update(n for later in rows.keys() & (deploys | recent) for n in rows[later].replaces)
-    predecessors = (rows[number].predecessor for number in rows.keys() & deploys)
-    return {*recent, stack.complete_revision, *deploys, *predecessors}
+def record_partial(tx: Transaction, release: Release, partial: PartialRollback | None) -> None:
+    """Record in a release's revision which services a rollback leaves out."""
+    row = tx.get(StackRevision, stack_revision_id(release.stack_id, release.number))
+    if row is not None and partial is not None:
+        tx.update(replace(row, partial=partial))
 
 
 def record_failure(
@@ -226,11 +167,17 @@ def _one_line(text: str) -> str:
 
 def _find_deployers(tx: Transaction, stack: Stack) -> Iterator[ServicePrincipal]:
     """Yield the principals of a stack's deployer-authored services."""
-    earlier = revisions_of(tx, stack)
+    earlier, changes = revisions_of(tx, stack), dict[str, list[SpecChange]]()
+    for change in (change for row in tx.releases_of(stack.id) for change in row.changes):
+        changes.setdefault(change.name, []).append(change)
     for spec in stack.spec.services:
         principal = derive_principal(tx, tx.named(Service, spec.name), spec)
         for row in earlier if principal.is_admin else ():
             principal = limit_by_stack_revision(principal, row, spec)
+        for change in changes.get(spec.name, ()):
+            is_source = change.before and change.before.task.run.mounts == spec.task.run.mounts
+            if is_source and change.principal is not None:
+                principal = principal.limited_by(change.principal)
         if not principal.is_admin:
             yield ServicePrincipal(service=spec.name, principal=principal)
 

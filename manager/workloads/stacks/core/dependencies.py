@@ -17,7 +17,7 @@ from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
-from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.rows.updates import ServiceChange, StackUpdate
 from skep.domain.spec.order import Condition, Dependency, optional_dependencies
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text, join_text
@@ -82,6 +82,16 @@ class DependencyChecker:
         self._unmet: dict[tuple[str, Condition, bool], str] = {}
         self._stable_at_ns: dict[str, int] = {}
         self._absent = frozenset(update.absent)
+        # Another release may have yet to create a dependency.
+        self._summary = stack.update or update
+        # A migration of another release runs first too, unless that release waits for a user.
+        self._due = {
+            change.name
+            for status in (release.status for release in view.releases_of(stack.id))
+            if status.state.is_active and not status.awaiting_promotion
+            for change in status.services
+            if change.is_pending and change.name not in self._changes
+        }
         self._unmet_behind: dict[str, str] = {}
 
     def service(self, name: str) -> ServiceView | None:
@@ -149,7 +159,7 @@ class DependencyChecker:
         status = self.service(change.name)
         if status is None or change.is_waiting:
             return not change.is_waiting
-        if self._is_dropped(change) or self._is_outage_tolerated(status):
+        if self._is_outage_tolerated(status):
             return True
         if self._is_healthy(status):
             return self._stable_at(change, status) <= self._now_ns
@@ -157,7 +167,7 @@ class DependencyChecker:
         return may_fail and bool(self._failure_reason(change, status))
 
     def is_released(self, change: ServiceChange) -> bool:
-        """Return whether a change is done, or was done before the service went down."""
+        """Return whether a change is done or promoted, or was done before the service went down."""
         if self.is_done(change):
             return True
         status = self.service(change.name)
@@ -165,6 +175,9 @@ class DependencyChecker:
             return False
         service, update = status.service, status.service.update
         has_succeeded = service.is_updated and update is not None and not update.failed_slots
+        has_succeeded |= (
+            service.canary is not None and service.released_revision == service.revision
+        )
         return has_succeeded and not service.holds and service.name not in self._successors
 
     def find_awaiting_promotion(self, changes: Sequence[ServiceChange]) -> tuple[str, ...]:
@@ -206,8 +219,7 @@ class DependencyChecker:
         """
         for change in self._update.services:
             status = self.service(change.name)
-            is_ignored = self.is_optional(change.name) or self._is_dropped(change)
-            if change.is_waiting or is_ignored:
+            if change.is_waiting or self.is_optional(change.name):
                 continue
             if change.name in self._successors and (status is None or status.service.is_removing):
                 return change.name, "it was removed"
@@ -217,10 +229,6 @@ class DependencyChecker:
                 return change.name, reason
         waiting = (change for change in self._update.services if change.is_waiting)
         return next(filter(None, map(self._failed_dependency, waiting)), None)
-
-    def _is_dropped(self, change: ServiceChange) -> bool:
-        """Return whether a change is left over from an earlier update and no longer in the spec."""
-        return self._update.state is UpdateState.UPDATING and change.name not in self.specs
 
     def _failure_reason(self, change: ServiceChange, status: ServiceView) -> Text:
         update = status.service.update
@@ -233,7 +241,7 @@ class DependencyChecker:
             if update is None or update.started_at_ns < change.since_ns:
                 return ""
             return update.reason or update.message if status.service.is_rolled_back else ""
-        if status.phase in _FAILED and update is not None and not update.is_requested:
+        if status.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
             return update.reason or update.message
         if status.phase is Phase.GAVE_UP:
             return _problems(status) or "its tasks have exited"
@@ -365,7 +373,7 @@ class DependencyChecker:
         on, condition = dependency.on, dependency.condition
         message = f"waiting for {on} {_NEEDS[condition]}"
         change, status = self._changes.get(on), self.service(on)
-        if self.is_waiting(on):
+        if self.is_waiting(on) or (condition is Condition.COMPLETED and on in self._due):
             return message
         if status is None and on in self._absent:
             return self._find_unmet_behind(on)
@@ -458,7 +466,8 @@ class DependencyChecker:
             if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
             if status is None or status.phase is Phase.REMOVING:
-                if not (self.is_waiting(dependency.on) or dependency.on in self._absent):
+                expected = {item.name for item in self._summary.services if item.is_waiting}
+                if dependency.on not in expected | self._absent:
                     return dependency.on, "it was removed"
                 continue
             if status.phase is Phase.GAVE_UP:

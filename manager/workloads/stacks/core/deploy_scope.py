@@ -1,24 +1,22 @@
 """Determines the spec that a deploy or a manual rollback stores, and the services that it applies.
 
 A deploy may select some services. A rollback to an explicit target restores that whole revision,
-and a rollback without one undoes only the latest deploy.
+and a rollback without one undoes only the latest release.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.reverts import by_name
-from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_digest_of
-from skep.domain.undo import Undo, undo_latest
 from skep.errors import CallError, Code
-from skep.explain.stacks import describe_inseparable, no_rollback_target
+from skep.explain.stacks import no_rollback_target, rollback_command
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -27,8 +25,7 @@ from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core import partial_deploy
-from skep.manager.workloads.stacks.core.provenance import Pending
-from skep.manager.workloads.stacks.core.reversal import ServiceReverter
+from skep.manager.workloads.stacks.core.releases import undo
 
 
 @dataclass(frozen=True)
@@ -44,8 +41,8 @@ class DeployScope:
     """The services that pruning removes unless `spec` has them, or None for all."""
     restored: StackRevision | None = None
     """For a rollback, the revision that it returns to."""
-    undoes: tuple[int, ...] = ()
-    """See `StackRevision.undoes`."""
+    undone: tuple[Release, ...] = ()
+    """For a rollback, the releases that it undoes, latest first."""
     kept: tuple[str, ...] = ()
     """See `StackUpdate.kept`."""
 
@@ -59,7 +56,7 @@ class DeployScope:
         return [service for service in specs if self.is_written(service.name)]
 
     def list_pruned(
-        self, orphans: Iterable[str], pending: Pending, *, prune: bool
+        self, orphans: Iterable[str], pruning: Container[str], *, prune: bool
     ) -> tuple[str, ...]:
         """Return the services outside `spec` that this deploy, or an unfinished one, removes.
 
@@ -69,7 +66,7 @@ class DeployScope:
         return tuple(
             name
             for name in orphans
-            if pending.is_pruning(name)
+            if name in pruning
             or (prune and name not in inactive and (self.prunable is None or name in self.prunable))
         )
 
@@ -95,7 +92,8 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
         rows = [row for row in revisions_of(tx, stack) if _without_digests(row.spec) == target]
         rows.sort(key=lambda row: (row.number != request.rollback_to, row.spec != spec))
         unchecked = [row.spec for row in rows if not row.is_checked]
-        scope = DeployScope(spec, not unchecked, restored=rows[0] if rows else None)
+        undone = undo.list_later(tx, stack, rows[0]) if rows else ()
+        scope = DeployScope(spec, not unchecked, restored=rows[0] if rows else None, undone=undone)
     for stored in unchecked:
         _check_unchecked_jobs(tx, stored)
     return scope
@@ -105,65 +103,37 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
     """Plan the default rollback of a stack that the caller has seen at `revision`.
 
     Raises:
-        CallError: The stack has another revision, has nothing to roll back to, or its latest deploy
-            cannot be undone without undoing a later change.
+        CallError: The stack has another revision, has nothing to roll back to, or the restored
+            services conflict with the others.
     """
     if stack.revision != revision:
         raise failed_precondition(
             f"stack {stack.name!r} has changed from revision {revision} to {stack.revision}; "
             f"check its history, and try again: skep history -p {stack.name}"
         )
-    history, update = revisions_of(view, stack), stack.unfinished_update
-    undo = undo_latest(history)
-    if undo is None:
-        raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, history))
-    reverter = ServiceReverter(view, stack, undo, update and replace(update, failed=""))
-    if reverter.conflicts:
-        raise failed_precondition(describe_inseparable(stack.name, undo, reverter.conflicts))
-    changes = () if update is None else update.services
-    waiting = {change.name for change in changes if change.is_waiting} - reverter.changes.keys()
-    written, updated = _select_services(view, stack, undo, reverter, waiting)
-    specs = by_name(undo.spec.services) | written
-    if updated and not written and specs.keys() == by_name(stack.spec.services).keys():
+    restoration = undo.restore_latest(view, stack)
+    if restoration is None:
+        raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, revisions_of(view, stack)))
+    if restoration.conflict:
         raise failed_precondition(
-            f"later updates have replaced all changes of revision {undo.deploys[0]}; to undo such "
-            f"an update: skep service rollback {updated[0].name}; to return to all of revision "
-            f"{undo.base.number}: skep rollback -p {stack.name} --to {undo.base.number}"
+            f"revision {restoration.releases[0].number} cannot be undone on its own, because "
+            f"{restoration.conflict}; deploy the stack file with the changes that you want to "
+            "keep, or undo the other changes too: "
+            + rollback_command(stack.name, restoration.base.number)
         )
+    names = frozenset(name for release in restoration.releases for name in release.list_names())
+    # A service that a user has removed since stays removed.
+    removed = {spec.name for spec in stack.spec.services if not view.named(Service, spec.name)}
     return DeployScope(
-        spec=replace(undo.spec, services=tuple(specs.values())),
-        is_checked=undo.is_checked,
+        spec=restoration.spec,
+        is_checked=restoration.is_checked,
         # Starting only the changed services would leave them without their dependencies.
-        written=None if stack.is_down else frozenset(written),
-        prunable=frozenset((*reverter.names, *(() if update is None else update.removed))),
-        restored=undo.base,
-        undoes=undo.deploys,
-        kept=undo.list_kept((*written.values(), *updated)),
+        written=None if stack.is_down else names - removed,
+        prunable=names,
+        restored=restoration.base,
+        undone=restoration.releases,
+        kept=restoration.kept,
     )
-
-
-def _select_services(
-    view: View, stack: Stack, undo: Undo, reverter: ServiceReverter, waiting: Set[str]
-) -> tuple[dict[str, ServiceSpec], list[ServiceSpec]]:
-    """Return the specs to apply, and those of the services that stay as a later update left them.
-
-    The `waiting` services continue to wait for another deploy.
-    """
-    specs, current = by_name(undo.spec.services), by_name(stack.spec.services)
-    written, updated = {}, []
-    for name in (name for name in reverter.names if name in specs and name not in waiting):
-        service, spec = view.named(Service, name), reverter.specs.get(name)
-        if service is None or spec is None:
-            # A service that a user has removed since stays removed.
-            if name not in current or name in reverter.changes:
-                written[name] = specs[name]
-        elif is_same_definition(spec, specs[name]):
-            written[name] = specs[name]
-        elif is_same_definition(spec, service.spec):
-            updated.append(spec)
-        else:
-            written[name] = replace(spec, replicas=specs[name].replicas)
-    return written, updated
 
 
 def _without_digests(stack: StackSpec) -> StackSpec:

@@ -17,6 +17,7 @@ from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
 from skep.domain.releases import is_same_version
 from skep.domain.rows.objects import Network, Revision, Service, revision_id
+from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -32,7 +33,8 @@ from skep.manager.workloads.resources.core.stack_revisions import (
     revisions_of,
 )
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core import provenance, removal
+from skep.manager.workloads.stacks.core import removal
+from skep.manager.workloads.stacks.core.releases import opening, records, watch
 
 NewId = Callable[[], str]
 R = TypeVar("R", Service, Network)
@@ -154,7 +156,8 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
     if stack is None or stack.is_removing:
         return
     if any(not row.is_removing and row.id != service.id for row in _services(tx, stack)):
-        _change(tx, stack, service.name, None)
+        if number := _change(tx, stack, service.name, None):
+            opening.record_removal(tx, stack, service, number)
         return
     for network in tx.all(Network):
         if network.stack_id == stack.id:
@@ -163,6 +166,7 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
             tx.update(replace(network, stack_id=None, spec=labeled))
     for revision in revisions_of(tx, stack):
         tx.remove(StackRevision, revision.id)
+    records.discard_all(tx, stack.id)
     tx.remove(Stack, stack.id)
     removal.remove_source(tx, name)
 
@@ -179,8 +183,10 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
     else:
         # Scaling can be frequent and does not create a revision.
         is_same = replace(old, replicas=spec.replicas) == spec
-    if is_same or (stack.update is not None and stack.update.state.is_active):
+    kinds = {release.kind for release in records.list_open(tx, stack.id)}
+    if is_same or kinds - {ReleaseKind.UPDATE}:
         return 0
+    watch.clear_pause(tx, stack.id, restart=False)
     services = [item for item in stack.spec.services if item.name != name]
     preserve_replicas = tuple(item for item in stack.spec.preserve_replicas if item != name)
     if spec is not None:
@@ -198,20 +204,15 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         preserve_replicas=preserve_replicas,
     )
     current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    number, pending = next_stack_number(tx, stack), provenance.read_pending(tx, stack)
-    lineage = provenance.find_lineage(tx, stack, pending, new_spec, (name,))
+    number = next_stack_number(tx, stack)
     if current is not None and number == current.number + 1 and _is_open(tx, current, name):
         tx.update(replace(stack, spec=new_spec, update=None))
-        replaces = sorted({*current.replaces, *lineage.replaces} - {current.number}, reverse=True)
-        released = (*current.released, *lineage.released)
-        tx.update(replace(current, spec=new_spec, released=released, replaces=tuple(replaces)))
+        tx.update(replace(current, spec=new_spec))
         return current.number
     stack = with_completion(tx, stack)
-    stack = replace(
-        stack, spec=new_spec, update=None, suspended_update=None, watch=None, revision=number
-    )
+    stack = replace(stack, spec=new_spec, update=None, last_deploy=None, revision=number)
     tx.update(stack)
-    add_revision(tx, stack, NOTE, is_from_docker_api=True, lineage=lineage)
+    add_revision(tx, stack, NOTE, is_from_docker_api=True)
     return number
 
 

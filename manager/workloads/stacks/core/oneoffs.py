@@ -53,7 +53,7 @@ from skep.manager.orchestration.volumes.anonymous import volumes_of_service, vol
 from skep.manager.orchestration.volumes.writers import previous_writers
 from skep.manager.workloads.resources.core.checks import check_name_free, mark_removed
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.stacks.core.release_watch import record_run
+from skep.manager.workloads.stacks.core.releases.watch import record_run
 
 # Finished runs retained per service. Each keeps its container and logs on a node.
 HISTORY_LIMIT = 10

@@ -13,7 +13,7 @@ from functools import cached_property
 
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.spec.order import DependencyGraph
@@ -62,13 +62,10 @@ class MonitorOverlap:
         unfinished = (self._monitored | self._upcoming).difference(owners)
         if not (upstream := unfinished and unfinished & self._graph.find_dependencies(name)):
             return ""
-        # A failure undoes only the deploy that introduced the failed change.
-        own = {on for on in upstream if self._changes[on].revision == self._changes[name].revision}
-        monitored = upstream & self._monitored
         if not self._is_reversible(name):
             # An unchanged service in between meets its condition before these periods even begin.
-            return min(monitored | own, default="")
-        return min(monitored - own if self._rolls_back else monitored, default="")
+            return min(upstream)
+        return "" if self._rolls_back else min(upstream & self._monitored, default="")
 
     @cached_property
     def _graph(self) -> DependencyGraph:
@@ -113,12 +110,10 @@ class MonitorOverlap:
     @cached_property
     def _rolls_back(self) -> bool:
         """Whether a failure of any changed service is certain to roll the stack back."""
-        stack, update = self._stack, self._update
-        base = self._view.get(StackRevision, stack_revision_id(stack.id, update.base_revision or 0))
         specs = (self._specs[name] for name in self._changes if name in self._specs)
         return not (
-            base is None
-            or any(change.keep_on_failure for change in update.services)
+            self._update.base_revision is None
+            or self._update.keep_on_failure
             or any(spec.update.failure_action is FailureAction.PAUSE for spec in specs)
             # A handover can stop a service for good, or make a rollback impossible.
             or self._has_handover

@@ -38,15 +38,7 @@ def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
         )
     if stack is None:
         return merge_services(StackSpec(name=part.name), part, ())
-    update, names = stack.unfinished_update, {spec.name for spec in part.services}
-    if update is not None:
-        # The new revision would claim that these services run a spec that they never received.
-        waiting = sorted({change.name for change in update.services if change.is_waiting} - names)
-        if waiting:
-            raise failed_precondition(
-                f"the last deploy of stack {stack.name!r} has not reached {', '.join(waiting)} "
-                "yet; wait for it, include these services, or deploy the whole stack"
-            )
+    names = {spec.name for spec in part.services}
     existing = (row.name for row in view.all(Service) if row.stack_id == stack.id)
     spec = merge_services(stack.spec, part, existing)
     _reject_split_paths(view, spec, names)

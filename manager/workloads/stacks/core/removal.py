@@ -18,6 +18,7 @@ from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.files import remove_stack_files
 from skep.manager.workloads.resources.core.networks import remove_stack_networks
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.releases import records
 
 
 def remove(tx: Transaction, stack: Stack) -> None:
@@ -63,6 +64,7 @@ def _remove_all(tx: Transaction, stack: Stack) -> None:
     remove_stack_files(tx, stack)
     for row in revisions_of(tx, stack):
         tx.remove(StackRevision, row.id)
+    records.discard_all(tx, stack.id)
     tx.remove(Stack, stack.id)
 
 

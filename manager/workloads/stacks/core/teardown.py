@@ -12,7 +12,6 @@ from collections.abc import Collection, Sequence
 from skep.domain.base import replace
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import StackSpec
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of
@@ -20,8 +19,8 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.networks import prune_networks
-from skep.manager.workloads.resources.core.stack_revisions import record_failure
-from skep.manager.workloads.stacks.core import docker_stacks, provenance, removal
+from skep.manager.workloads.stacks.core import docker_stacks, removal
+from skep.manager.workloads.stacks.core.releases import progress, records
 
 _INTERRUPTED = "the stack was taken down before the rollout completed"
 
@@ -32,8 +31,8 @@ def take_down(tx: Transaction, stack: Stack, services: Sequence[Service], *, is_
     With `is_all`, they are all of the stack's services, and its release in progress ends.
     """
     if is_all and not stack.is_down:
-        stack = _end_release(tx, docker_stacks.with_completion(tx, stack))
-        stack = replace(stack, down_revision=stack.revision)
+        progress.interrupt(tx, docker_stacks.with_completion(tx, stack), _INTERRUPTED)
+        stack = replace(records.get_stack(tx, stack.id), down_revision=stack.revision)
     leaving = tuple(dict.fromkeys((*stack.leaving, *(service.id for service in services))))
     continue_teardown(tx, replace(stack, leaving=leaving, removed_by=author_of(tx)))
 
@@ -56,10 +55,10 @@ def continue_teardown(tx: Transaction, stack: Stack) -> None:
 
 def check_not_updating(stack: Stack, names: Collection[str]) -> None:
     """Raise CallError if a release in progress changes these services, or waits for them."""
-    updates = (stack.update, stack.suspended_update)
-    active = [update for update in updates if update and update.state.is_active]
-    involved = {name for update in active for name in update.list_names()}
-    waiting = {change.name for update in active for change in update.services if change.is_waiting}
+    if stack.update is None or not stack.update.state.is_active:
+        return
+    involved = stack.update.list_names()
+    waiting = {change.name for change in stack.update.services if change.is_waiting}
     involved |= {item.on for item in stack.spec.dependencies if item.service in waiting}
     for name in sorted(involved.intersection(names)):
         raise failed_precondition(
@@ -77,27 +76,3 @@ def check_no_exclusive_run(tx: Transaction, services: Sequence[Service]) -> None
                 f"job {service.name!r} is running, and interrupting it may corrupt data; wait for "
                 f"it to finish, or remove it first: skep service rm {service.name}"
             )
-
-
-def _end_release(tx: Transaction, stack: Stack) -> Stack:
-    """Return the stack without anything that could still create or change its services."""
-    update, unfinished = stack.update, stack.unfinished_update
-    if unfinished is not None and unfinished.state.is_active and not unfinished.is_restart:
-        names = set(provenance.list_unreleased(tx, stack, unfinished))
-        numbers = {change.revision for change in unfinished.services if change.name in names}
-        for number in sorted(numbers - {0}):
-            record_failure(tx, stack, _INTERRUPTED, number=number)
-    if update is not None and (update.state.is_active or update.state.is_paused):
-        state = UpdateState.ROLLBACK_PAUSED if update.state.is_rollback else UpdateState.PAUSED
-        update = replace(
-            update,
-            state=state,
-            services=(),
-            removed=(),
-            removed_writers=(),
-            restorable=(),
-            awaiting_promotion=(),
-            finished_at_ns=tx.now_ns,
-            message=_INTERRUPTED,
-        )
-    return replace(stack, update=update, suspended_update=None, watch=None)

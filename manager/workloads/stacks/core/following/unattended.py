@@ -17,7 +17,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import allows_downgrade
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core.following.status import follow_command
-from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
+from skep.manager.workloads.stacks.core.releases.downgrades import downgraded_services
 
 UNATTENDED = "unattended"
 """The error detail that marks these rejections. Their messages contain only names."""

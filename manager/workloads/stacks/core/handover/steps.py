@@ -24,9 +24,11 @@ from skep.manager.workloads.stacks.core.handover import storage
 VIPS_LIMIT = 8
 
 
-def advance_handovers(tx: Transaction, stack: Stack, checker: DependencyChecker) -> None:
-    """Take the next step of each of a stack's handovers."""
-    predecessors = _list_predecessors(tx, stack)
+def advance_handovers(
+    tx: Transaction, stack: Stack, checker: DependencyChecker, others: Set[str]
+) -> None:
+    """Take the next step of a stack's handovers, except those of the `others`."""
+    predecessors = [row for row in _list_predecessors(tx, stack) if not is_handover_of(row, others)]
     crowded = _find_crowded(tx, predecessors)
     for name in [old.name for old in predecessors]:
         # An earlier step may have written to the row, because it is also a successor.

@@ -1,13 +1,14 @@
-"""Applies the pending change of one service, for both stack updates and stack rollbacks."""
+"""Applies the pending change of one service, once its release has reached it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.releases import with_preserved_fields
 from skep.domain.rows.auto_updates import is_image_update
 from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.modes import with_replicas
@@ -46,21 +47,19 @@ class StackTransaction(Transaction):
 def apply_change(
     tx: Transaction,
     stack: Stack,
-    specs: Mapping[str, ServiceSpec],
+    release: Release,
     change: ServiceChange,
     new_id: NewId,
 ) -> str:
     """Apply a service's pending change. Return why it cannot be applied, or "" on success."""
     service = tx.named(Service, change.name)
-    is_deploy = stack.update is None or not stack.update.is_restart
-    release = (change.revision or stack.revision) if is_deploy else 0
     if change.is_restarted:
         if service is not None and not service.is_removing:
             task = service.spec.task
             task = replace(task, force_update=task.force_update + 1)
-            revisions.change(tx, service, replace(service.spec, task=task), release=release)
+            revisions.change(tx, service, replace(service.spec, task=task), release=change.revision)
         return ""
-    spec = specs[change.name]
+    spec = next(item.after for item in release.changes if item.name == change.name and item.after)
     if service is not None:
         kept = (spec.name,) if is_image_update(tx.caller) else stack.spec.preserve_replicas
         spec = with_preserved_fields(spec, service.spec, kept)
@@ -74,10 +73,10 @@ def apply_change(
             new = replace(new, spec=with_replicas(spec, partners[0].spec.replicas))
         if problem := find_second_instance(tx, new, None):
             return problem
-        revisions.create(tx, new, release)
+        revisions.create(tx, new, change.revision)
     elif service.is_removing:
         return "it is being removed"
-    elif problem := _change_service(tx, service, spec, release):
+    elif problem := _change_service(tx, service, spec, change.revision):
         return problem
     return _scale_partners(tx, stack, spec.name)
 

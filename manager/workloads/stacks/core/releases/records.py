@@ -1,0 +1,214 @@
+"""Stores the releases of a stack, and summarizes them in `Stack.update` and `Stack.watch`.
+
+Every write here may change the stack's row, so callers must read that row again before writing it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence, Set
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import Release, ReleaseKind
+from skep.domain.rows.stacks import ReleaseWatch, Stack
+from skep.domain.rows.updates import StackUpdate, UpdateState
+from skep.domain.tasktext import Text
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
+
+
+def list_releases(view: View, stack_id: str) -> list[Release]:
+    """Return a stack's releases, starting with the one that was last opened or committed."""
+    return sorted(view.releases_of(stack_id), key=lambda row: (-row.position, row.id))
+
+
+def list_open(view: View, stack_id: str) -> list[Release]:
+    """Return a stack's open releases, latest first."""
+    return [release for release in list_releases(view, stack_id) if release.is_open]
+
+
+def list_other_names(view: View, release: Release) -> set[str]:
+    """Return the services of the stack's other open deploys and rollbacks."""
+    others = (row for row in list_open(view, release.stack_id) if row.id != release.id)
+    return {name for row in others if _is_shown(row) for name in row.list_names()}
+
+
+def get_stack(view: View, stack_id: str) -> Stack:
+    """Return the current row of a stack that is known to exist."""
+    stack = view.get(Stack, stack_id)
+    assert stack is not None, stack_id
+    return stack
+
+
+def find_service(view: View, stack_id: str, name: str) -> Service | None:
+    """Return a service of a stack, unless it is being removed."""
+    row = view.named(Service, name)
+    return row if row is not None and row.stack_id == stack_id and not row.is_removing else None
+
+
+def save_as_latest(tx: Transaction, release: Release) -> Release:
+    """Store a release as the first to be undone, and return it. A new one has an empty ID."""
+    position = 1 + max((row.position for row in tx.releases_of(release.stack_id)), default=0)
+    release = replace(release, id=release.id or f"{release.stack_id}.{position}", position=position)
+    save(tx, release)
+    numbers = set()
+    for row in list_releases(tx, release.stack_id):
+        numbers.add(row.number)
+        if len(numbers) >= REVISION_HISTORY_LIMIT and not (row.is_open or _is_shown(row)):
+            discard(tx, row)
+    return release
+
+
+def save(tx: Transaction, release: Release) -> None:
+    """Store a release, or delete it if it has ended and cannot be undone."""
+    old = tx.get(Release, release.id)
+    if release == old:
+        return
+    if release.is_open or release.is_watched or release.predecessor:
+        (tx.create if old is None else tx.update)(release)
+    elif old is not None:
+        tx.remove(Release, release.id)
+    if release.kind is not ReleaseKind.UPDATE:
+        _summarize(tx, release, was_shown=old is not None and _is_shown(old))
+
+
+def discard(tx: Transaction, release: Release) -> None:
+    """Delete a release that has been replaced or undone."""
+    save(tx, replace(as_committed(release, tx.now_ns), predecessor=0))
+
+
+def discard_all(tx: Transaction, stack_id: str) -> None:
+    """Delete the releases of a stack that is being removed."""
+    for release in tx.releases_of(stack_id):
+        tx.remove(Release, release.id)
+
+
+def pause(tx: Transaction, release: Release, message: Text) -> None:
+    """Stop advancing a release until a user acts. The rollouts that it has started continue."""
+    is_rollback = release.status.state.is_rollback
+    status = replace(
+        release.status,
+        state=UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED,
+        message=message,
+        finished_at_ns=tx.now_ns,
+        awaiting_promotion=(),
+    )
+    save(tx, replace(release, status=status, watch=_end_watch(release)))
+
+
+def with_status(release: Release, **changes: object) -> Release:
+    """Return a release with other values in its status."""
+    return replace(release, status=replace(release.status, **changes))
+
+
+def as_committed(release: Release, now_ns: int) -> Release:
+    """Return a release that has ended, and is not watched."""
+    is_rollback = release.status.state.is_rollback
+    return with_status(
+        replace(release, watch=_end_watch(release)),
+        state=UpdateState.ROLLBACK_COMPLETED if is_rollback else UpdateState.COMPLETED,
+        message=release.status.message if is_rollback else "completed",
+        finished_at_ns=now_ns,
+        awaiting_promotion=(),
+    )
+
+
+def without(release: Release, names: Container[str]) -> Release:
+    """Return a release without some of its services."""
+    status, watch = release.status, release.watch
+    if watch is not None:
+        watched = tuple(name for name in watch.services if name not in names)
+        watch = replace(watch, services=watched, is_active=watch.is_active and bool(watched))
+    changes = tuple(change for change in release.changes if change.name not in names)
+    return with_status(
+        replace(release, changes=changes, watch=watch),
+        services=tuple(change for change in status.services if change.name not in names),
+        removed=tuple(name for name in status.removed if name not in names),
+    )
+
+
+def as_unreleased(release: Release, names: Container[str]) -> Release:
+    """Return a release that does not commit the new specs of services, which were cut short."""
+    changes = (replace(c, after=c.before) if c.name in names else c for c in release.changes)
+    return replace(release, changes=tuple(changes))
+
+
+def list_deleted(view: View, release: Release) -> set[str]:
+    """Return the services of an open release that have been removed in spite of it."""
+    names = (change.name for change in release.changes if change.after and release.is_open)
+    return {name for name in names if find_service(view, release.stack_id, name) is None}
+
+
+def commit_separately(tx: Transaction, release: Release, names: Set[str]) -> None:
+    """Store some services of a release as a committed release. The caller updates the rest."""
+    part = without(release, (release.list_names() | release.status.list_names()) - names)
+    if part.changes:
+        # The rest only shrinks, so its size is unique.
+        part = replace(part, id=f"{release.id}.{len(release.changes)}", watch=None)
+        save(tx, as_committed(part, tx.now_ns))
+
+
+def forget(tx: Transaction, service: Service, restored: int) -> bool:
+    """Drop the changes that a service has undone by returning to an earlier revision.
+
+    An open deploy keeps the service, because its other services may depend on the change.
+
+    Returns:
+        Whether any change was dropped.
+    """
+    undone = [
+        release
+        for release in tx.releases_of(service.stack_id or "")
+        if release.number > restored and service.name in release.list_names()
+        if release.kind is ReleaseKind.UPDATE or not release.is_open
+    ]
+    for release in undone:
+        rest = without(release, (service.name,))
+        (save if rest.changes else discard)(tx, rest)
+    return bool(undone)
+
+
+def _end_watch(release: Release) -> ReleaseWatch | None:
+    return release.watch and replace(release.watch, is_active=False, suspect="", confirms_at_ns=0)
+
+
+def _is_shown(release: Release) -> bool:
+    """Return whether a release determines the status of the stack as a whole."""
+    is_unfinished = release.is_open or release.status.state.is_paused
+    return is_unfinished and release.kind is not ReleaseKind.UPDATE
+
+
+def _summarize(tx: Transaction, changed: Release, *, was_shown: bool) -> None:
+    stack = get_stack(tx, changed.stack_id)
+    releases, update, deploy = list_releases(tx, stack.id), stack.update, stack.last_deploy
+    if shown := list(filter(_is_shown, releases)):
+        update = _merge_statuses(shown)
+    elif was_shown:
+        update = changed.status
+        if update.state.is_rollback and deploy and deploy.revision > changed.number:
+            # The failure behind this rollback does not concern the deploy that has followed it.
+            update = replace(update, state=UpdateState.COMPLETED, message="completed", partial=None)
+        if not update.state.is_rollback:
+            update = replace(update, revision=stack.revision, failed="", reason="")
+    watches = [row.watch for row in releases if row.watch and row.is_watched]
+    watch = (changed.watch if stack.active_watch else None) or stack.watch
+    if watches:
+        watch = replace(watches[0], services=tuple(n for item in watches for n in item.services))
+    if (update, watch) != (stack.update, stack.watch):
+        tx.update(replace(stack, update=update, watch=watch))
+
+
+def _merge_statuses(releases: Sequence[Release]) -> StackUpdate:
+    """Return the status of the release that needs the most attention, with the changes of all."""
+    statuses = [release.status for release in releases]
+    lead = min(statuses, key=lambda item: (bool(item.awaiting_promotion), item.state.is_paused))
+    awaiting = (name for status in statuses for name in status.awaiting_promotion)
+    unfinished = [release.status for release in reversed(releases) if release.is_open]
+    changes = {change.name: change for status in unfinished for change in status.services}
+    return replace(
+        lead,
+        services=tuple(changes.values()),
+        removed=tuple(name for status in unfinished for name in status.removed),
+        awaiting_promotion=tuple(dict.fromkeys(awaiting)) if lead.awaiting_promotion else (),
+    )

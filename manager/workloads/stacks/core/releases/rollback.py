@@ -1,0 +1,393 @@
+"""Decides what follows a failure: a rollback to the specs from before the release, or a pause.
+
+A rollback runs no job, because a migration cannot be undone. It leaves out the services whose new
+version may have started on writable storage; see `protected_revision`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from skep.domain.base import replace
+from skep.domain.releases import is_same_version, step_jobs, step_parent
+from skep.domain.revisions import is_same_definition, is_same_release
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import (
+    PartialRollback,
+    RevisionOutcome,
+    ServiceChange,
+    StackUpdate,
+    UpdateState,
+)
+from skep.domain.spec.service import FailureAction
+from skep.domain.tasktext import Text
+from skep.domain.updates import lacks_spare_device
+from skep.explain.stacks import describe_cause, describe_kept, describe_rollback, failure
+from skep.manager.database.store.core.authors import act_for, audit_deferred
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.orchestrator.core.downgrades import (
+    allows_downgrade,
+    cancel_unstarted,
+    may_downgrade_to,
+    protected_revision,
+)
+from skep.manager.orchestration.orchestrator.core.slots import is_running
+from skep.manager.orchestration.services import failed_images, revisions, shipments
+from skep.manager.orchestration.services.group_rules import pair_restored_counts
+from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.scaling import scale, with_count_of
+from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.resources.core.checks import mark_removed
+from skep.manager.workloads.resources.core.stack_revisions import (
+    add_revision,
+    record_ending,
+    record_failure,
+    record_partial,
+)
+from skep.manager.workloads.stacks.core.handover import plan as handover_plan
+from skep.manager.workloads.stacks.core.handover.steps import is_awaited
+from skep.manager.workloads.stacks.core.releases import records, undo
+
+
+def fail(tx: Transaction, stack: Stack, release: Release, name: str, reason: Text) -> None:
+    """Roll back or pause a release, because service `name` has failed."""
+    if release.kind is ReleaseKind.RESTART:
+        # The service's own status reports the failure.
+        records.discard(tx, release)
+        return
+    service, status = tx.named(Service, name), release.status
+    is_aborted = bool(service and service.canary and service.canary.is_aborted_by_user)
+    release = records.with_status(release, failed=name, reason=reason, is_aborted=is_aborted)
+    record(tx, stack, release)
+    specs = (change.after for change in release.changes if change.name == name and change.after)
+    if (
+        status.base_revision is None
+        or status.keep_on_failure
+        or all(change.name != name for change in status.services)
+        or any(spec.update.failure_action is FailureAction.PAUSE for spec in specs)
+        # The old tasks are still running, and the new version has not been tried.
+        or (service is not None and lacks_spare_device(service))
+    ):
+        pause(tx, release)
+    else:
+        _Rollback(tx, stack, release).start_or_pause()
+
+
+def record(tx: Transaction, stack: Stack, release: Release) -> None:
+    """Record the failure in a release's status in the history, and in the images that it added."""
+    if release.predecessor or release.number != release.status.base_revision:
+        record_failure(tx, stack, failure(release.status), number=release.number)
+    names = release.list_names()
+    good = [spec for spec in stack.spec.services if spec.name not in names]
+    good += (change.before for change in release.changes if change.before)
+    new = (change.after for change in release.changes if change.after)
+    failed_images.mark_failed(tx, stack.name, new, good, f"revision {release.number} failed")
+
+
+def pause(tx: Transaction, release: Release, obstacle: str = "") -> None:
+    """Pause a release that has failed. `obstacle` is what prevents its rollback, if anything."""
+    if obstacle:
+        reason = release.status.reason + f"; not rolled back because {obstacle}"
+        release = records.with_status(release, reason=reason)
+    message, partial = "paused because " + describe_cause(release.status), release.status.partial
+    records.pause(tx, release, message if partial is None else message + "; " + partial.message)
+
+
+class _Rollback:
+    """The automatic rollback of a failed release."""
+
+    def __init__(self, tx: Transaction, stack: Stack, failed: Release) -> None:
+        self._tx, self._stack, self._failed = tx, stack, failed
+        rows = (records.find_service(tx, stack.id, change.name) for change in failed.changes)
+        self._services = {row.name: row for row in rows if row is not None}
+        # The revision that each existing service returns to, unless it is removed.
+        self._targets: dict[str, Revision] = {}
+        self._retained: list[str] = []
+        steps = {job.name for spec in failed.list_specs() for job in step_jobs(spec)}
+        for change in failed.changes:
+            if (service := self._services.get(change.name)) is not None:
+                self._choose_target(service, change, is_step=change.name in steps)
+        # The pre-start steps of a service are derived from its spec, so they stay with it.
+        left = {*self._retained, *(name for name in steps if step_parent(name) in self._retained)}
+        self._changes = [change for change in failed.changes if change.name not in left]
+        retained = [self._targets[name].spec for name in self._retained]
+        self._restoration = undo.restore(tx, stack, [records.without(failed, left)], retained)
+
+    def _choose_target(self, service: Service, change: SpecChange, *, is_step: bool) -> None:
+        tx, target = self._tx, None
+        if change.before is not None and change.revision is not None:
+            target = tx.get(Revision, revision_id(service.id, change.revision)) or Revision(
+                id="", service_id=service.id, number=change.revision, spec=change.before
+            )
+            count = (change.after or change.before).replicas
+            target = _with_count(tx, service, replace(target, spec=change.before), count)
+        # A successor that has had no clients has written nothing that anyone needs.
+        is_exempt = is_step or (target is None and is_awaited(tx, service))
+        if not is_exempt and (protected := _find_protected(tx, service, target)):
+            self._retained.append(service.name)
+            target = protected
+        if target is not None:
+            self._targets[service.name] = target
+
+    def start_or_pause(self) -> None:
+        """Replace the failed release with its rollback, if that is possible and useful."""
+        tx, failed = self._tx, self._failed
+        if self._retained:
+            status = replace(failed.status, partial=self._describe_retained())
+            failed = replace(failed, status=with_retained_failure(tx, status, status.failed))
+        is_useful = any(change.before != change.after for change in self._changes) or any(
+            self._targets[name].number != self._services[name].revision for name in self._retained
+        )
+        obstacle = self._find_obstacle() if is_useful else ""
+        if is_useful and not obstacle:
+            self._start(failed)
+        else:
+            pause(tx, failed, obstacle)
+            record_partial(tx, failed, failed.status.partial)
+
+    def _describe_retained(self) -> PartialRollback:
+        # A revision in which a retained service is down is not a useful rollback target.
+        base = self._restoration.base
+        return PartialRollback(
+            services=tuple(self._retained),
+            rollback_to=base.partial.rollback_to
+            if base.partial and base.partial.failed
+            else base.number,
+            message="; ".join(
+                f"{name} stays on its new version because it has writable storage, which that "
+                "version may have changed"
+                for name in self._retained
+            ),
+        )
+
+    def _find_obstacle(self) -> str:
+        if self._restoration.conflict:
+            return self._restoration.conflict
+        tx, names = self._tx, [change.name for change in self._changes]
+        for row in (self._services[name] for name in self._retained):
+            if is_awaited(tx, row) or (row.handover and not row.handover.retained.is_empty):
+                return f"the handover of {row.name} has not finished"
+        for spec in (
+            change.before for change in self._changes if change.before and change.revision
+        ):
+            blocker = revisions.published_port_conflict(tx, spec, names)
+            blocker = blocker or revisions.missing_network(tx, spec)
+            if problem := blocker[1] if blocker else revisions.missing_file(tx, spec):
+                return f"{spec.name} cannot be restored: {problem}"
+        return ""
+
+    def _start(self, failed: Release) -> None:
+        tx, restoration, number = (
+            self._tx,
+            self._restoration,
+            next_stack_number(self._tx, self._stack),
+        )
+        status = replace(
+            failed.status,
+            state=UpdateState.ROLLBACK_STARTED,
+            base_revision=restoration.base.number,
+            kept=restoration.kept,
+            started_at_ns=tx.now_ns,
+            finished_at_ns=None,
+            awaiting_promotion=(),
+            keep_on_failure=True,
+            prune=True,
+        )
+        message = describe_rollback(status)
+        others = sorted(change.name for change in self._changes if change.name != status.failed)
+        if others and status.is_aborted:
+            message += f"; this also undoes the deploy's changes to {', '.join(others)}"
+        removed = self._remove_added()
+        services = tuple(
+            self._restore_services(number, describe_rollback(replace(status, partial=None)))
+        )
+        shipments.restore(tx, self._stack.spec, restoration.spec, restoration.base, self._retained)
+        self._record_revision(failed, number, message)
+        changes = (
+            replace(c, before=c.after, after=c.before if c.revision else None)
+            for c in self._changes
+        )
+        rollback = Release(
+            id="",
+            stack_id=failed.stack_id,
+            kind=ReleaseKind.ROLLBACK,
+            number=number,
+            changes=tuple(changes),
+            status=replace(status, services=services, removed=removed, message=message),
+        )
+        records.save_as_latest(tx, rollback)
+        # A manual rollback can still undo what has been left out.
+        records.commit_separately(tx, failed, failed.list_names() - rollback.list_names())
+        records.discard(tx, failed)
+
+    def _remove_added(self) -> tuple[str, ...]:
+        """Remove the services that the release has added, and return those that must finish first.
+
+        These are running jobs, and services with traffic that a restored service takes back.
+        """
+        tx, failed = self._tx, self._failed
+        added = [name for name in self._services if name not in self._targets]
+        added = [name for name in added if step_parent(name) not in self._retained]
+        others = records.list_other_names(tx, failed)
+        remaining = handover_plan.plan_rollback(
+            tx, self._stack, self._restoration.spec, added, others
+        )
+        for service in filter(None, (tx.named(Service, n) for n in added if n not in remaining)):
+            if service.job is not None and service.job.active:
+                remaining.add(service.name)
+            elif service.job is None or service.name != failed.status.failed:
+                # A failed job is kept, because its logs explain the failure.
+                cancel_unstarted(tx, service)
+                mark_removed(tx, service)
+        return tuple(sorted(remaining))
+
+    def _restore_services(self, number: int, reason: Text) -> Iterator[ServiceChange]:
+        """Restore the services as revision `number`, and yield the changes to wait for."""
+        tx, status = self._tx, self._failed.status
+        targets = {
+            n: row for n, row in self._targets.items() if step_parent(n) not in self._retained
+        }
+        for change in (
+            item for item in status.services if item.is_restarted and not item.is_waiting
+        ):
+            # It restarts again, along with its dependency.
+            service = records.find_service(tx, self._stack.id, change.name)
+            row = tx.get(Revision, revision_id(service.id, change.before or 0)) if service else None
+            if service and row and is_same_definition(row.spec, service.spec):
+                targets[change.name] = replace(row, spec=with_count_of(tx, row.spec, service.spec))
+        for name, target in targets.items():
+            service = tx.named(Service, name)
+            assert service is not None, name
+            is_restored = _restore(tx, service, target, reason, number)
+            is_retained = name in self._retained and not is_restored
+            is_over = name == status.failed if is_retained else service.job is not None
+            if is_restored or not is_over:
+                change = ServiceChange(name=name, before=target.number, is_retained=is_retained)
+                yield replace(change, is_waiting=False, since_ns=tx.now_ns, revision=number)
+        for name in targets:
+            pair_restored_counts(tx, name)
+        for gone in (c for c in self._changes if c.after is None and c.name not in self._services):
+            # Recreating a job would run it again, unless it has triggers.
+            if gone.revision and gone.before and not gone.before.runs_on_deploy:
+                yield ServiceChange(name=gone.name, revision=number, message="being restored")
+
+    def _record_revision(self, failed: Release, number: int, message: Text) -> None:
+        tx, restoration, partial = self._tx, self._restoration, failed.status.partial
+        stack = replace(
+            records.get_stack(tx, failed.stack_id), spec=restoration.spec, revision=number
+        )
+        deploy = stack.last_deploy
+        if deploy is not None and (deploy.release_id == failed.id or not deploy.is_partial):
+            stack = replace(stack, last_deploy=replace(deploy, rollback_message=message))
+        tx.update(stack)
+        outcome = RevisionOutcome.PARTIALLY_ROLLED_BACK if partial else RevisionOutcome.ROLLED_BACK
+        record_ending(tx, failed, outcome)
+        add_revision(
+            tx,
+            stack,
+            f"automatic rollback to {restoration.base.number}{describe_kept(restoration.kept)}",
+            partial,
+            is_checked=restoration.is_checked,
+            is_automatic=True,
+            restored=restoration.base,
+            undoes=(failed.number,),
+        )
+
+
+def with_retained_failure(
+    view: View, status: StackUpdate, name: str, reason: Text = ""
+) -> StackUpdate:
+    """Report that a service has failed and whether it still serves, if a rollback leaves it out."""
+    service, partial = view.named(Service, name), status.partial
+    if service is None or partial is None or name not in partial.services or name in partial.failed:
+        return status
+    # Tasks in a crash loop do not count.
+    serving = sum(
+        task.revision != service.task_revision or task.slot not in service.update.failed_slots
+        for task in filter(is_running, view.tasks_of_service(service.id))
+        if service.update is not None
+    )
+    state = "failed" if service.spec.mode.is_job else "is down"
+    if serving:
+        state = f"failed, with {serving} task{'s' if serving > 1 else ''} still running"
+    message = partial.message + f"; {name} {state}" + (reason and ": " + reason)
+    return replace(
+        status, partial=replace(partial, failed=(*partial.failed, name), message=message)
+    )
+
+
+def roll_back_alone(tx: Transaction, service: Service) -> None:
+    """Roll back a service whose rollout has failed, or add to its status why that is impossible."""
+    status = service.update
+    assert status is not None, service
+    base = tx.get(Revision, revision_id(service.id, status.base_revision))
+    target = base and (_find_protected(tx, service, base) or base)
+    if base is None or target is None or not revisions.needs_new_tasks(base.spec, service.spec):
+        problem = "there is no previous spec"
+    elif target.task_revision == service.task_revision:
+        problem = "the new version has started with writable storage"
+    else:
+        problem = revisions.find_rollback_blocker(tx, target.spec)
+        problem = problem or find_rollback_denial(tx, service, target)
+    if target is None or problem:
+        reason = f"not rolled back because {problem}; " + status.reason
+        status = replace(status, reason=reason, message="update paused and " + reason)
+        tx.update(replace(service, update=status))
+        return
+    if tx.caller is None:
+        current = tx.get(Revision, revision_id(service.id, service.revision))
+        act_for(tx, "" if current is None else current.author)
+        audit_deferred(tx, "AutomaticRollback", service.name)
+    first = tx.get(Revision, revision_id(service.id, service.task_revision))
+    target = _with_count(
+        tx,
+        service,
+        target,
+        (first if first and first.number > target.number else service).spec.replicas,
+    )
+    is_abort = service.canary is not None and service.canary.phase.keeps_stable
+    _restore(
+        tx, service, target, f"update rolled back{':' if is_abort else ' due to'} " + status.reason
+    )
+    pair_restored_counts(tx, service.name)
+    if target.number == status.base_revision:
+        records.forget(tx, service, target.number)
+
+
+def _find_protected(view: View, service: Service, target: Revision | None) -> Revision | None:
+    """Return the revision that a service stays on to protect its data, or None if it need not."""
+    if allows_downgrade(service.spec) and may_downgrade_to(view, service, target):
+        return None
+    protected = protected_revision(view, service, target)
+    if protected is None:
+        return None
+    spec = protected.spec
+    is_incomplete = revisions.missing_network(view, spec) or revisions.missing_file(view, spec)
+    if is_incomplete or is_same_version(spec, service.spec):
+        return view.get(Revision, revision_id(service.id, service.revision))
+    return protected
+
+
+def _with_count(view: View, service: Service, target: Revision, released: int) -> Revision:
+    """Give a target the service's count, if that was set after the release had set `released`."""
+    is_scaled = service.scaled_revision > target.number or service.spec.replicas != released
+    if is_scaled or target.spec.autoscale is not None:
+        return replace(target, spec=with_count_of(view, target.spec, service.spec))
+    return target
+
+
+def _restore(
+    tx: Transaction, service: Service, target: Revision, reason: Text, number: int = 0
+) -> bool:
+    """Give a service the spec of `target`, and return whether that starts a rollout."""
+    if is_same_release(target.spec, service.spec):
+        if target.spec != service.spec:
+            scale(tx, service, target.spec.replicas)
+        return False
+    if revisions.needs_new_tasks(target.spec, service.spec):
+        cancel_unstarted(tx, service)
+    revisions.roll_back(tx, service, target, reason, automatic=True, release=number)
+    return True

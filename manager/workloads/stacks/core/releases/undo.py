@@ -1,0 +1,232 @@
+"""Determines the stack's spec without some releases, and which ones a manual rollback undoes.
+
+Each service gets a whole spec that it has had before. Fields are never merged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass
+from itertools import chain, groupby, zip_longest
+
+from skep.domain.base import replace
+from skep.domain.checks.service import check_stack
+from skep.domain.exposure import get_declared, subtract
+from skep.domain.options.option import with_value
+from skep.domain.releases import step_jobs
+from skep.domain.revisions import by_name, is_same_definition
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.releases import Release, SpecChange
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.modes import with_replicas
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.storage import write_same_storage
+from skep.errors import Rejected
+from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.releases import records
+
+
+@dataclass(frozen=True)
+class Restoration:
+    """The result of undoing releases."""
+
+    releases: tuple[Release, ...]
+    spec: StackSpec
+    base: StackRevision
+    """The revision that has the services of `spec`, or else the one before the releases."""
+    kept: tuple[str, ...]
+    """The other services that differ from `base`, because other releases have changed them."""
+    is_checked: bool
+    """See `StackRevision.is_checked`."""
+    conflict: str
+    """Why the restored services cannot run together with the others, or ""."""
+
+
+def restore_latest(view: View, stack: Stack) -> Restoration | None:
+    """Undo what happened last, or return None if there is nothing to undo.
+
+    Earlier releases are undone too while nothing would change, or a service would return to a
+    version that has failed.
+    """
+    releases = [row for row in records.list_releases(view, stack.id) if row.predecessor]
+    groups = [list(group) for _, group in groupby(releases, key=lambda row: row.number)]
+    undone: list[Release] = []
+    for group, earlier in zip_longest(groups, groups[1:], fillvalue=list[Release]()):
+        undone += group
+        names = {name for release in undone for name in release.list_names()}
+        if any(row.status.failed in names & row.list_names() for row in earlier):
+            continue
+        restoration = restore(view, stack, undone)
+        if _changes_anything(view, stack, restoration.spec, names):
+            return restoration
+    return None
+
+
+def list_later(view: View, stack: Stack, target: StackRevision) -> tuple[Release, ...]:
+    """Return the releases that a rollback to a revision undoes.
+
+    A return to a revision that was abandoned undoes none, and can itself be undone.
+    """
+    rows = () if target.outcome is not None else records.list_releases(view, stack.id)
+    return tuple(row for row in rows if row.predecessor and row.number > target.number)
+
+
+def restore(
+    view: View, stack: Stack, releases: Sequence[Release], retained: Sequence[ServiceSpec] = ()
+) -> Restoration:
+    """Undo releases, which are sorted latest first. The `retained` specs stay in the stack."""
+    changes = {change.name: change for release in releases for change in release.changes}
+    restored = {name: _get_declared(change) for name, change in changes.items()}
+    specs = {**by_name((*stack.spec.services, *retained)), **restored}
+    origin = next((row for row in reversed(releases) if row.settings), None)
+    old = stack.spec if origin is None or origin.settings is None else origin.settings
+    ids, reverted = {release.id for release in releases}, set(changes)
+    others = (row for row in view.releases_of(stack.id) if row.id not in ids and row.predecessor)
+    # The rest of the stack file returns too, unless a later deploy has declared it again.
+    is_last = origin is not None and not any(
+        r.settings and r.number > origin.number for r in others
+    )
+    if is_last:
+        orphans = (s for s in old.services if records.find_service(view, stack.id, s.name))
+        specs = {**specs, **{spec.name: spec for spec in orphans if spec.name not in specs}}
+        reverted = specs.keys() - {s.name for spec in retained for s in (spec, *step_jobs(spec))}
+    services = by_name(filter(None, specs.values()))
+    spec = _combine(old, stack.spec, services, reverted, is_last=is_last)
+
+    history = revisions_of(view, stack)
+    first = min(release.predecessor or stack.revision for release in releases)
+    base = next((row for row in history if row.number <= first), history[-1])
+    good = (row for row in history if row.outcome is None and row.abandoned_at_ns is None)
+    base = next((row for row in (base, *good) if not _list_differences(row.spec, spec)), base)
+    own = {*changes, *(s.name for item in retained for s in (item, *step_jobs(item)))}
+    edges = (edge for edge in stack.spec.dependencies if edge.service not in reverted)
+    conflicts = chain(
+        (
+            f"{edge.service} depends on {edge.on}"
+            for edge in (edges if origin else ())
+            if edge.on in changes and edge.on not in services
+        ),
+        _list_rivals(view, stack, changes, history),
+    )
+    return Restoration(
+        releases=tuple(releases),
+        spec=spec,
+        base=base,
+        kept=tuple(sorted(_list_differences(base.spec, spec) - own)),
+        is_checked=history[0].is_checked and base.is_checked,
+        conflict=next(conflicts, "") or _find_invalidity(spec),
+    )
+
+
+def _get_declared(change: SpecChange) -> ServiceSpec | None:
+    """Return the spec before a change as the stack lists it, which is without any scaling."""
+    spec, count = change.before, change.declared_replicas
+    return spec if spec is None or count is None or spec.autoscale else with_replicas(spec, count)
+
+
+def _combine(
+    old: StackSpec,
+    new: StackSpec,
+    services: Mapping[str, ServiceSpec],
+    reverted: Set[str],
+    *,
+    is_last: bool,
+) -> StackSpec:
+    """Return a stack in which the `reverted` services have their old settings, and no others."""
+    main, other = (old, new) if is_last else (new, old)
+    edges = [edge for edge in old.dependencies if edge.service in reverted]
+    edges += (edge for edge in new.dependencies if edge.service not in reverted)
+    edges = [edge for edge in edges if edge.service in services and edge.on in services]
+    preserved = reverted & {*old.preserve_replicas} | {*new.preserve_replicas} - reverted
+    tasks = [spec.task for spec in services.values()]
+    networks = {use.network for task in tasks for use in task.networks}
+    networks -= {network.name for network in main.networks}
+    volumes = {mount.source for task in tasks for mount in task.run.mounts}
+    volumes -= set(main.external_volumes)
+    return replace(
+        main,
+        services=tuple(services.values()),
+        dependencies=tuple(edges),
+        preserve_replicas=tuple(name for name in services if name in preserved),
+        networks=(*main.networks, *(item for item in other.networks if item.name in networks)),
+        external_volumes=(
+            *main.external_volumes,
+            *(v for v in other.external_volumes if v in volumes),
+        ),
+        omitted=tuple(name for name in main.omitted if name not in services),
+    )
+
+
+def _list_differences(first: StackSpec, second: StackSpec) -> set[str]:
+    """Return the services that only one stack has, or that the two define differently."""
+    ours, theirs = by_name(first.services), by_name(second.services)
+    common = ours.keys() & theirs.keys()
+    changed = {name for name in common if not is_same_definition(ours[name], theirs[name])}
+    return changed | (ours.keys() ^ theirs.keys())
+
+
+def _changes_anything(view: View, stack: Stack, spec: StackSpec, names: Set[str]) -> bool:
+    """Return whether restoring the named services of `spec` changes them, or the stack's spec."""
+
+    def describe(source: StackSpec, services: Iterable[ServiceSpec]) -> object:
+        kept = {*source.preserve_replicas, *(s.name for s in source.services if s.autoscale)}
+        return (
+            {with_value(replace(s, replicas=0), "task.force_update", 0) for s in services},
+            {(s.name, s.replicas) for s in source.services if s.name not in kept},
+            {*source.dependencies, *source.networks, *source.preview_allow, source.watch_ns},
+        )
+
+    rows = (records.find_service(view, stack.id, name) for name in names)
+    running = by_name((*stack.spec.services, *(row.spec for row in rows if row))).values()
+    restored = describe(spec, spec.services)
+    return any(restored != describe(stack.spec, specs) for specs in (stack.spec.services, running))
+
+
+def _list_rivals(
+    view: View, stack: Stack, changes: Mapping[str, SpecChange], history: Sequence[StackRevision]
+) -> Iterator[str]:
+    """Describe the storage and traffic of restored services that other services have taken."""
+    rows = (row for row in view.all(Service) if row.stack_id == stack.id and not row.is_removing)
+    specs = (*stack.spec.services, *(row.spec for row in rows))
+    others = list(dict.fromkeys(spec for spec in specs if spec.name not in changes))
+    deployed = [by_name(row.spec.services) for row in history]
+
+    def find_shared(first: ServiceSpec | None, second: ServiceSpec | None) -> str:
+        if first is None or second is None or first.mode.is_job or second.mode.is_job:
+            return ""
+        exposure = get_declared(first)
+        if subtract(exposure, get_declared(second)) != exposure:
+            return "traffic"
+        return "storage" if is_handed_over(view, first, second) else ""
+
+    def describe_claims(spec: ServiceSpec | None) -> object:
+        return spec and (spec.task.run.mounts, get_declared(spec))
+
+    for name, change in changes.items():
+        has_lost = describe_claims(change.before) != describe_claims(change.after)
+        for other in others if has_lost else ():
+            resource = find_shared(change.before, other)
+            # Services that a deploy has declared side by side share it on purpose.
+            intended = (
+                find_shared(listed.get(name), listed.get(other.name)) for listed in deployed
+            )
+            if resource and resource not in intended:
+                yield f"{other.name} has taken over the {resource} of {name}"
+
+
+def is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
+    """Return whether two services share writable storage or an inherited anonymous volume."""
+    names = {first.name, second.name}
+    mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
+    return write_same_storage(first, second) or any(
+        names <= {*mount.services, *mount.former_services} for mount in mounts
+    )
+
+
+def _find_invalidity(spec: StackSpec) -> str:
+    try:
+        check_stack(spec)
+    except Rejected as error:
+        return f"the stack would be invalid ({error})"
+    return ""
