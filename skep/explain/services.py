@@ -142,6 +142,7 @@ def explain(inputs: DiagnosisInput) -> Diagnosis:
             Observation(subject="service", message=what) for what in state.problems(inputs.view)
         ]
     findings += [*_route_findings(inputs), *path_findings(inputs.view), *_sleep_findings(inputs)]
+    findings += (Observation("placement", text) for text in inputs.view.affinity_problems)
     if unused := listening.describe_unused_ports(inputs.view):
         findings.append(Observation(subject="ports", message=unused, advice=listening.ADVICE))
     if repeats := oneshots.describe_repeats(inputs.view):

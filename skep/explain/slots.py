@@ -506,8 +506,8 @@ def filter_advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, A
         "encryption": _encryption_advice(nodes.values()),
         "constraints": _constraint_advice(task.placement.constraints, nodes.values()),
         "affinity": (
-            "add a node, make the other service schedulable where this one can run, or set "
-            "'required: false' in the rule"
+            "running tasks do not make way: restart or scale down the other service, add a node, "
+            "or set 'required: false' in the rule"
         ),
         "max replicas": f"max replicas per node is {max_replicas}: raise the limit, or add a node",
         "platform": (

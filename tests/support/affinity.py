@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from skep.domain.messages.control import WatchAction
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import Service, Task, TaskRole
+from skep.domain.rows.objects import Service, Task, TaskRole, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import AffinityNode, AffinityRule, ServiceSpec
+from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 
 MISPLACED = "a task was placed against a required affinity"
@@ -63,6 +65,20 @@ def list_violations(view: View, task: Task, rules: set[Rule]) -> Iterator[str]:
             for other in neighbors:
                 if other.service_name == rival and other.name != task.name:
                     yield f"{task.name} is on {task.node_id} with {other.name}"
+
+
+def returns_to_data(view: View, task: Task, changes: Sequence[Change]) -> bool:
+    """Return whether a task's service had data on its node before the command that placed it."""
+    volumes: dict[str, object] = {row.id: row for row in view.all(Volume)}
+    for change in reversed(changes):
+        if isinstance(change.row, Volume):
+            volumes[change.row.id] = None if change.action is WatchAction.CREATE else change.old
+    return any(
+        (at.service_name, at.node_id) == (task.service_name, task.node_id)
+        for volume in volumes.values()
+        if isinstance(volume, Volume)
+        for at in volume.ledger.bound
+    )
 
 
 def list_one_sided(rules: set[Rule]) -> set[Rule]:

@@ -35,15 +35,23 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.api.control.core import services, stacks
-from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.rebalance.core.planner import Planner
 from skep.manager.workloads.authorization.core.writes import check_writes
+from skep.manager.workloads.resources.core.affinity import list_broken_rules
 from skep.manager.workloads.resources.core.drains import list_drain_warnings
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
-from tests.support.affinity import different, list_one_sided, list_rules, list_violations, same
+from tests.support.affinity import (
+    different,
+    list_one_sided,
+    list_rules,
+    list_violations,
+    returns_to_data,
+    same,
+)
 from tests.trace.support import moves
 from tests.trace.support.moves import run_until
 from tests.trace.support.stacks import ONCE, after, request, service
@@ -71,6 +79,7 @@ class Shop(Stage):
                 and task.node_id
                 and isinstance(old, Task)
                 and not old.node_id
+                and not returns_to_data(view, task, changes)
             ):
                 violations = list(list_violations(view, task, list_one_sided(list_rules(view))))
                 assert not violations, violations
@@ -103,6 +112,16 @@ class Shop(Stage):
         """Return the errors of a service's unschedulable tasks."""
         waiting = (task for task in self.tasks(name) if task.is_wanted and not task.node_id)
         return " ".join(str(task.status.error) for task in waiting)
+
+    def broken(self, name: str) -> str:
+        """Return the report of a service's rules that no longer hold."""
+        return " ".join(list_broken_rules(self.store.tables, self.service(name)))
+
+    def take_advice(self, name: str) -> None:
+        """Run the restart that the report of a broken rule suggests, which must repair it."""
+        request(self, restart_stack, self.broken(name).split("skep restart service/")[1])
+        self.wait()
+        assert not self.broken(name)
 
     @property
     def is_deployed(self) -> bool:
@@ -203,51 +222,56 @@ def test_a_follower_waits_for_an_unschedulable_target(shop: Shop, changes: dict[
     assert shop.on("web") == ["n2"]
 
 
-# --------------------------------------------------------------------------------- following
+# --------------------------------------------------------------------------------- followers
 
 
 @pytest.mark.parametrize("is_mutual", [False, True])
-@pytest.mark.parametrize("cause", ["drain", "loss", "constraint", "release", "follower"])
-def test_tasks_follow(shop: Shop, cause: str, is_mutual: bool) -> None:
+@pytest.mark.parametrize("cause", ["drain", "loss"])
+def test_tasks_that_lose_their_node_meet_again(shop: Shop, cause: str, is_mutual: bool) -> None:
     rules = (same("web"),) if is_mutual else ()
-    web, db = app("web", same("db"), replicas=2), app("db", *rules)
-    shop.release(web, db)
-    assert shop.on("db") == ["n1"]
+    shop.release(app("web", same("db"), replicas=2), app("db", *rules))
     if cause == "drain":
         assert not list_drain_warnings(shop.store.tables, [shop.node("n1")])
         shop.set_availability("n1", Availability.DRAIN)
-    elif cause == "loss":
-        shop.kill_node("n1")
-    elif cause == "follower":
-        shop.release(app("web", same("db"), replicas=2, at="==n2"), db)
     else:
-        shop.release(web, app("db", *rules, at="!=n1", v=1 + (cause == "release")))
+        shop.kill_node("n1")
     shop.wait()
     assert shop.on("web") == shop.on("db") * 2 == ["n2", "n2"]
 
 
-def test_two_targets_come_together_for_their_follower(shop: Shop) -> None:
-    targets = app("db", data=True), app("cache")
-    shop.release(*targets)
-    assert shop.on("db") != shop.on("cache")
-    shop.release(*targets, app("web", same("db"), same("cache")))
-    assert shop.on("web") == shop.on("db") == shop.on("cache") == ["n1"]
+def test_a_follower_stays_when_its_target_moves(shop: Shop) -> None:
+    web = app("web", same("db"), replicas=2)
+    shop.release(web, app("db"))
+    before = shop.tasks("web")
+    shop.release(web, app("db", at="==n2"))
+    assert (shop.tasks("web"), shop.is_deployed) == (before, True)
+    assert shop.broken("web") == (
+        "x-affinity rule 'web must run on the same node as db' does not hold on node n1; to place "
+        "web again: skep restart service/web"
+    )
+    shop.take_advice("web")
+    assert shop.on("web") == ["n2", "n2"]
 
 
-def test_a_rival_and_a_target_both_move_for_a_constrained_follower(shop: Shop) -> None:
-    others = app("db"), app("batch", different("db"), replicas=2)
-    shop.release(*others)
-    shop.release(*others, app("web", same("db"), at="==n3"))
-    assert shop.on("web") == shop.on("db") == ["n3"]
-    assert len(shop.on("batch")) == 2
-
-
-def test_tasks_follow_a_target_that_scales_down(shop: Shop) -> None:
-    shop.release(app("db", replicas=3), app("web", same("db"), replicas=3))
-    assert shop.on("web") == ["n1", "n2", "n3"]
-    shop.update(app("db"))
+def test_an_updated_target_goes_to_the_node_that_its_follower_needs(shop: Shop) -> None:
+    shop.release(app("db"))
+    shop.release(app("db"), app("web", same("db"), at="==n3"))
+    assert (shop.on("web"), shop.on("db")) == ([], ["n1"])
+    shop.update(app("db", v=2))
     shop.wait()
-    assert shop.on("web") == shop.on("db") * 3
+    assert shop.on("web") == shop.on("db") == ["n3"]
+
+
+def test_a_follower_returns_to_its_data_and_is_updated_without_its_target(shop: Shop) -> None:
+    shop.release(app("web", same("db"), data=True), app("db"))
+    for availability in (Availability.DRAIN, Availability.ACTIVE):
+        shop.set_availability("n1", availability)
+        shop.wait()
+    assert (shop.on("web"), shop.on("db")) == (["n1"], ["n2"])
+    shop.release(app("web", same("db"), data=True, v=2), app("db"))
+    assert [task.revision for task in shop.live("web")] == [2]
+    shop.take_advice("web")
+    assert shop.on("web") == shop.on("db") == ["n1"]
 
 
 @pytest.mark.parametrize("state", ["stopped", "zero", "failing", "removed"])
@@ -265,7 +289,7 @@ def test_tasks_stay_while_their_target_is_absent(shop: Shop, state: str) -> None
         shop.fail("db.1")
         shop.wait(1)
     shop.wait()
-    assert shop.live("web") == [web]
+    assert (shop.live("web"), shop.broken("web")) == ([web], "")
     shop.fail("web.1")
     shop.wait()
     assert len(shop.on("web")) == 1
@@ -274,37 +298,6 @@ def test_tasks_stay_while_their_target_is_absent(shop: Shop, state: str) -> None
     shop.wait()
     assert shop.on("db") == shop.on("web")
     assert len(shop.tasks("web")) == 2
-
-
-def test_a_follower_never_leaves_its_storage(shop: Shop) -> None:
-    web = app("web", same("db"), data=True)
-    shop.release(web, app("db"))
-    (task,) = shop.live("web")
-    shop.release(web, app("db", at="==n2"))
-    assert (shop.live("web"), shop.on("db")) == ([task], ["n2"])
-    assert "is on node n1; x-affinity rule 'web must run on the same node" in shop.why("web")
-    shop.release(web, app("db"))
-    assert (shop.live("web"), shop.on("db"), shop.why("web")) == ([task], ["n1"], "")
-
-
-def test_a_target_returns_to_the_data_of_its_follower_after_a_drain(shop: Shop) -> None:
-    shop.release(app("web", same("db"), data=True), app("db"))
-    shop.set_availability("n1", Availability.DRAIN)
-    shop.wait()
-    assert (shop.on("web"), shop.on("db")) == ([], ["n2"])
-    shop.set_availability("n1", Availability.ACTIVE)
-    shop.wait()
-    assert shop.on("web") == shop.on("db") == ["n1"]
-
-
-def test_mutual_followers_return_to_the_data_of_a_third(shop: Shop) -> None:
-    shop.release(app("a", same("b")), app("b", same("a")), app("log", same("a"), data=True))
-    shop.kill_node("n1")
-    shop.wait()
-    assert shop.on("a") == shop.on("b") == ["n2"]
-    shop.register("n1")
-    shop.wait()
-    assert shop.on("a") == shop.on("b") == shop.on("log") == ["n1"]
 
 
 def test_a_drain_names_the_rule_that_keeps_a_task_from_moving(shop: Shop) -> None:
@@ -321,8 +314,32 @@ def test_a_volume_move_takes_the_partners_along(shop: Shop, owners: Sequence[str
     shop.release(app("web", same("db"), data="web" in owners), app("db", data="db" in owners))
     moves.start(shop, f"{owners[0]}-data", "n3")
     run_until(shop)
-    shop.wait()
     assert shop.on("web") == shop.on("db") == ["n3"]
+
+
+def test_a_volume_move_takes_the_other_followers_of_a_target(shop: Shop) -> None:
+    specs = app("api", same("db"), replicas=2), app("db"), app("web", same("db"), data=True)
+    shop.release(*specs, order=("api", "db", "web"))
+    moves.start(shop, "web-data", "n3")
+    run_until(shop)
+    assert shop.on("api") + shop.on("db") + shop.on("web") == ["n3"] * 4
+
+
+def test_a_volume_move_leaves_a_target_that_is_on_both_nodes(shop: Shop) -> None:
+    shop.release(app("web", same("db"), data=True), app("db", replicas=3, per_node=1))
+    before = shop.tasks("db")
+    moves.start(shop, "web-data", "n3")
+    run_until(shop)
+    assert (shop.on("web"), shop.tasks("db")) == (["n3"], before)
+
+
+@pytest.mark.parametrize("changes", [{"at": "!=n3"}, {"gib": 5}], ids=str)
+def test_a_volume_cannot_move_where_a_follower_cannot(shop: Shop, changes: dict[str, Any]) -> None:
+    shop.release(
+        app("web", same("db"), **changes), app("db", data=True), app("big", at="==n3", gib=5)
+    )
+    with pytest.raises(CallError, match=r"web\.1 cannot run on node n3"):
+        moves.start(shop, "db-data", "n3")
 
 
 def test_a_volume_cannot_move_to_a_rival(shop: Shop) -> None:
@@ -356,62 +373,28 @@ def test_a_stopping_task_keeps_its_rival_away() -> None:
     assert shop.on("db") == ["n1"]
 
 
-def test_a_rival_makes_way_for_a_service_that_comes_back(shop: Shop) -> None:
-    shop.release(app("web", replicas=3))
-    shop.release(app("web", replicas=3), app("db", different("web"), at="==n2"))
-    assert (shop.on("web"), shop.on("db")) == (["n1", "n1", "n3"], ["n2"])
+@pytest.mark.parametrize("rival", ["web", "db"])
+def test_a_new_rule_moves_nothing_until_a_restart(shop: Shop, rival: str) -> None:
+    shop.release(app("web", at="==n1", replicas=2), app("db", at="==n1"))
+    shop.release(app("web", different(rival), replicas=2), app("db"))
+    assert shop.on("web") + shop.on("db") == ["n1"] * 3
+    shop.take_advice("web")
 
 
-def test_the_rival_without_data_moves_whichever_declares_the_rule(shop: Shop) -> None:
+def test_a_rival_does_not_keep_a_task_from_its_data(shop: Shop) -> None:
     shop.release(app("web", at="==n1"), app("db", at="==n1", data=True))
-    (db,) = shop.live("db")
     shop.release(app("web"), app("db", different("web"), data=True))
-    assert (shop.on("web"), shop.live("db")) == (["n2"], [db])
-
-
-@pytest.mark.parametrize("version", [1, 2])
-def test_a_new_rule_separates_rivals_that_share_every_node(shop: Shop, version: int) -> None:
-    shop.release(app("web", replicas=3), app("db", replicas=3))
-    shop.release(app("web", different("db"), replicas=3, v=version), app("db", replicas=3))
-    assert len(shop.on("web")) == len(shop.on("db")) == 3
-    assert not {*shop.on("web")} & {*shop.on("db")}
-    assert shop.is_deployed
-
-
-def test_the_rival_that_has_somewhere_to_go_moves() -> None:
-    shop = Shop(2)
-    shop.release(app("web", replicas=2, at="==n2"), app("db", replicas=2, per_node=1))
-    before = shop.live("web")
-    shop.release(app("web", different("db"), replicas=2), app("db", replicas=2))
-    assert (shop.live("web"), shop.on("db")) == (before, ["n1", "n1"])
-
-
-@pytest.mark.parametrize(
-    ("version", "update"), [(1, START_FIRST), (2, START_FIRST), (2, STOP_FIRST)]
-)
-def test_rivals_swap_their_nodes(shop: Shop, version: int, update: UpdatePolicy) -> None:
-    for v, web_at, db_at in ((1, "==n1", "==n2"), (version, "==n2", "==n1")):
-        web = app("web", different("db"), at=web_at, v=v, replicas=2, update=update)
-        shop.release(web, app("db", at=db_at, v=v, update=update))
-    assert (shop.on("web"), shop.on("db")) == (["n2", "n2"], ["n1"])
-    assert shop.is_deployed
-
-
-def test_a_swap_that_does_not_fit_stops_nothing(shop: Shop) -> None:
-    shop.create(app("other", at="==n1", gib=3))
-    for web_at, db_at in (("==n1", "==n2"), ("==n2", "==n1")):
-        shop.release(app("web", different("db"), at=web_at), app("db", at=db_at, gib=3, replicas=2))
-    assert (shop.on("web"), shop.on("db")) == (["n1"], ["n2", "n2"])
-
-
-@pytest.mark.parametrize("gib", [0, 5])
-def test_a_drain_warns_only_if_no_rival_can_make_way(shop: Shop, gib: int) -> None:
-    shop.release(app("web", different("db")), app("db", replicas=2, gib=gib))
-    (node,) = shop.on("web")
-    warnings = list_drain_warnings(shop.store.tables, [shop.node(node)])
-    shop.set_availability(node, Availability.DRAIN)
+    shop.fail("db.1")
     shop.wait()
-    assert bool(warnings) == (shop.on("web") == [node]) == bool(gib)
+    assert shop.on("web") == shop.on("db") == ["n1"]
+    shop.take_advice("db")
+    assert (shop.on("web"), shop.on("db")) == (["n2"], ["n1"])
+
+
+def test_a_drain_warns_if_rivals_have_the_other_nodes(shop: Shop) -> None:
+    shop.release(app("web", different("db")), app("db", replicas=2))
+    (warning,) = list_drain_warnings(shop.store.tables, [shop.node(*shop.on("web"))])
+    assert "'web must run on a different node than db'" in warning
 
 
 def test_an_impossible_rule_stops_nothing(shop: Shop) -> None:
@@ -420,7 +403,7 @@ def test_an_impossible_rule_stops_nothing(shop: Shop) -> None:
     shop.update(app("web", different("db"), replicas=3, per_node=1))
     shop.wait()
     assert (shop.live("web"), shop.live("db")) == before
-    assert "x-affinity" in shop.why("web")
+    assert "no other node is possible" in shop.broken("web")
 
 
 # ----------------------------------------------------------------------------------- updates
@@ -438,7 +421,7 @@ def test_a_service_with_one_task_on_every_node_is_updated(shop: Shop, update: Up
 @pytest.mark.parametrize("name", ["web", "db"])
 def test_an_update_on_a_full_node_stays_there(shop: Shop, name: str, update: UpdatePolicy) -> None:
     specs = {
-        "web": app("web", same("db"), gib=4, update=update, data=name == "db"),
+        "web": app("web", same("db"), gib=4, update=update),
         "db": app("db", gib=4, update=update),
     }
     shop.release(*specs.values())
@@ -446,20 +429,6 @@ def test_an_update_on_a_full_node_stays_there(shop: Shop, name: str, update: Upd
     shop.release(*(specs | {name: replace(old, task=replace(old.task, force_update=1))}).values())
     assert shop.is_deployed
     assert {task.node_id for task in shop.tasks("web") + shop.tasks("db")} <= {NodeId("n1"), None}
-
-
-@pytest.mark.parametrize("update", [UpdatePolicy(), START_FIRST, STOP_FIRST], ids=range(3))
-def test_an_update_does_not_take_a_target_from_the_data_of_its_follower(
-    shop: Shop, update: UpdatePolicy
-) -> None:
-    web = app("web", same("db"), gib=4, data=True)
-    shop.release(web, app("db", gib=4, update=update))
-    before = shop.live("db")
-    shop.release(web, app("db", gib=6, v=2, update=update))
-    assert "'web must run on the same node as db'" in shop.why("db")
-    shop.advance(400)
-    shop.wait()
-    assert (shop.live("db"), shop.why("web"), shop.is_deployed) == (before, "", False)
 
 
 def test_a_start_first_follower_on_a_full_node_fails_with_the_reason(shop: Shop) -> None:
@@ -484,19 +453,6 @@ def test_rules_can_be_swapped_and_rolled_back(order: Sequence[str]) -> None:
     shop.release(*first, order=order, rollback=True)
     assert sorted(shop.on("web") + shop.on("db")) == ["n1", "n2"]
     assert [task.revision for task in shop.live("web") + shop.live("db")] == [1, 1]
-
-
-def test_new_mutual_rules_settle_during_an_update() -> None:
-    shop = Shop(4)
-    near = app("a", same("b"), replicas=2, update=STOP_FIRST), app("b", update=STOP_FIRST)
-    shop.release(*near, app("c", replicas=3, update=STOP_FIRST))
-    shop.release(
-        app("a", replicas=3, update=STOP_FIRST),
-        app("b", same("c"), update=STOP_FIRST),
-        app("c", different("a"), same("b"), replicas=2, v=2, update=STOP_FIRST),
-    )
-    assert shop.on("c") == shop.on("b") * 2
-    assert not {*shop.on("a")} & {*shop.on("c")}
 
 
 def test_an_update_that_its_rule_blocks_fails_instead_of_waiting() -> None:
@@ -534,11 +490,13 @@ def test_a_plan_counts_on_the_rules_of_the_new_specs(shop: Shop) -> None:
 # ------------------------------------------------------------------- other kinds of services
 
 
-def test_a_global_follower_runs_wherever_its_target_does(shop: Shop) -> None:
+def test_a_global_follower_starts_wherever_its_target_runs(shop: Shop) -> None:
     agent = app("agent", same("db"), mode=ServiceMode.GLOBAL)
     shop.release(agent, app("db", replicas=2))
     assert shop.on("agent") == shop.on("db") == ["n1", "n2"]
     shop.release(agent, app("db", replicas=2, at="!=n1"))
+    assert shop.on("agent") == ["n1", "n2", "n3"]
+    shop.take_advice("agent")
     assert shop.on("agent") == shop.on("db") == ["n2", "n3"]
     request(shop, stop_stack, "db")
     shop.wait()
@@ -547,7 +505,6 @@ def test_a_global_follower_runs_wherever_its_target_does(shop: Shop) -> None:
 
 def test_a_global_rival_has_its_nodes_first(shop: Shop) -> None:
     web = app("web", different("edge"), replicas=3)
-    shop.release(web, app("edge", mode=ServiceMode.GLOBAL, at="==n1"))
     shop.release(web, app("edge", mode=ServiceMode.GLOBAL, at="!=n3"))
     assert (shop.on("edge"), shop.on("web")) == (["n1", "n2"], ["n3"] * 3)
 
@@ -568,17 +525,14 @@ def test_a_one_off_run_observes_the_rules_of_its_service(shop: Shop) -> None:
 
 
 def test_the_rule_of_a_member_applies_to_its_group(shop: Shop) -> None:
-    def release(at: str) -> None:
-        joined = ContainerSpec(pid="service:vpn")
-        member = app("app", same("db"), engine=DOCKER, image="app", container=joined)
-        rival = app("rival", different("app"), replicas=3)
-        shop.release(rival, app("vpn", engine=DOCKER, image="vpn"), member, app("db", at=at))
-
-    for node in ("n3", "n1"):
-        release(f"=={node}")
-        assert shop.on("vpn") == shop.on("app") == [node]
-        assert len(shop.on("rival")) == 3
-        assert node not in shop.on("rival")
+    joined = ContainerSpec(pid="service:vpn")
+    member = app("app", same("db"), engine=DOCKER, image="app", container=joined)
+    others = app("rival", different("app"), at="!=n2"), app("vpn", engine=DOCKER, image="vpn")
+    shop.release(*others, member, app("db", at="==n1"))
+    assert (shop.on("vpn"), shop.on("app"), shop.on("rival")) == (["n1"], ["n1"], ["n3"])
+    shop.release(*others, member, app("db", at="==n2"))
+    shop.take_advice("app")
+    assert shop.on("vpn") == shop.on("app") == ["n2"]
 
 
 def test_a_rule_has_no_effect_on_another_stack(shop: Shop) -> None:
@@ -626,23 +580,3 @@ def test_a_rule_that_existing_data_contradicts_is_rejected(
     with pytest.raises(CallError, match=r"data on node n1.*skep volume move"):
         check_deploy(shop, app("web", rule, data=True), db)
     check_deploy(shop, app("web", replace(rule, is_required=False), data=True), db)
-
-
-def test_a_target_cannot_be_sent_away_from_the_data_of_its_follower(shop: Shop) -> None:
-    web = app("web", same("db"), data=True)
-    shop.release(web, app("db"))
-    with pytest.raises(CallError, match="web has its data on node n1, which db cannot use"):
-        check_deploy(shop, web, app("db", at="!=n1"))
-    check_deploy(shop, web, app("db", at="!=n2"))
-    # A problem that exists already does not block other changes.
-    shop.release(web, app("db", at="!=n1"))
-    check_deploy(shop, web, app("db", at="!=n1", v=2))
-
-
-def test_a_target_needs_a_replica_for_each_node_with_data_of_its_followers(shop: Shop) -> None:
-    shop.release(app("a", at="==n1", data=True), app("b", at="==n2", data=True))
-    followers = app("a", same("db"), data=True), app("b", same("db"), data=True)
-    with pytest.raises(CallError, match="the replicas of db are needed on other nodes"):
-        check_deploy(shop, *followers, app("db"))
-    for replicas in (0, 2):
-        check_deploy(shop, *followers, app("db", replicas=replicas))

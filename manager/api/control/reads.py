@@ -46,6 +46,7 @@ from skep.manager.workloads.resources.core import (
     storage,
     volumes,
 )
+from skep.manager.workloads.resources.core.affinity import list_broken_rules
 from skep.manager.workloads.resources.core.datapaths import list_path_problems
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.quotas import UsageIndex
@@ -255,6 +256,8 @@ class Reads:
         faulty = views.list_faulty_nodes(self._tables)
         if path_problems := list_path_problems(self._tables, service, faulty):
             view = replace(view, path_problems=path_problems)
+        if broken := list_broken_rules(self._tables, service):
+            view = replace(view, affinity_problems=broken)
         if dispatcher is None:
             return view
         if problems := dispatcher.ingress_problems(service.name):

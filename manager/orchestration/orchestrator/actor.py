@@ -30,7 +30,6 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.orchestrator.core import downgrades
-from skep.manager.orchestration.orchestrator.core.affinity import AffinityWatch
 from skep.manager.orchestration.orchestrator.core.holds import end_released_holds
 from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
@@ -55,6 +54,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
     record_storage,
 )
 from skep.manager.orchestration.orchestrator.core.watchers import Watchers
+from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.services import ahead, canary, failed_images, released
 from skep.manager.orchestration.services.group_rules import pair_restored_counts
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT, retire_numbers
@@ -131,7 +131,6 @@ class Orchestrator(ServiceReconciler):
         self._rollback_guard = rollback_guard
         self._silent_ns = silent_ns
         self._awaits_nodes = awaits_nodes
-        self._affinity = AffinityWatch()
         self._ahead: set[str] = set()
         # Starting thousands of tasks must not trigger thousands of passes over their services.
         self._settled: set[ServiceId] = set()
@@ -153,8 +152,9 @@ class Orchestrator(ServiceReconciler):
         if type(row) is Task and row.stop_cause and type(old) is Task and old.is_wanted:
             note = f"task={row.id} slot={row.name} to={row.desired_state.value}"
             self._stops.setdefault(row.service_id, []).append(f"{note} why={row.stop_cause}")
-        if type(row) is not Task or row.service_id in self._affinity.peers:
-            keys = (*keys, *self._affinity.list_affected(self.store.tables, change))
+        if may_change_affinity(self.store.tables, change.old, row):
+            # A global service gets a slot on each node at which its targets arrive.
+            keys = (*keys, *self._list_global())
         if type(row) is Task and row.service_id in self._watchers.by_service:
             return (*keys, *self._watchers.list_for_task(change, self._settled))
         if type(row) is Service:
@@ -187,9 +187,10 @@ class Orchestrator(ServiceReconciler):
             return (*keys, *self._list_successors(row.service_id))
         if type(row) is not Node or not _affects_placement(change):
             return keys
-        services = self.store.tables.all(Service)
-        keys = (*keys, *self._affinity.peers)
-        return (*keys, *(row.id for row in services if not row.spec.mode.is_counted))
+        return (*keys, *self._list_global())
+
+    def _list_global(self) -> list[ServiceId]:
+        return [row.id for row in self.store.tables.all(Service) if not row.spec.mode.is_counted]
 
     def _list_successors(self, service_id: ServiceId) -> list[ServiceId]:
         """Return the services that may be waiting for a service's tasks to exit."""
@@ -212,7 +213,6 @@ class Orchestrator(ServiceReconciler):
             new_id = self.env.ids.new_id
             await self.update_if_due(lambda tx: record_storage(tx, service_id, new_id))
             snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
-        self._affinity.watch(service_id, None if snapshot is None else snapshot.affinity)
         plan = self._plan(snapshot)
         if snapshot is not None and not plan.is_empty:
             self._planned[service_id] = snapshot, plan

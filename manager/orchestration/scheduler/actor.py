@@ -14,7 +14,7 @@ from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import is_templated_shared_volume, slot_volumes
 from skep.manager.database.reconciler.index import LiveIndex
@@ -99,26 +99,18 @@ class Scheduler(Reconciler):
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the scheduler's key if a change may affect scheduling.
 
-        A task change is relevant only if the task is pending or frees capacity.
+        A task change is relevant only if the task is pending, frees capacity or may have followers.
         """
         row = change.row
+        if may_change_affinity(self.store.tables, change.old, row):
+            return _EVERYTHING
         if type(row) is Task:
             frees_capacity = row.is_terminal or not row.is_wanted
-            is_due = is_placeable(row) or frees_capacity or self._may_unblock(row)
-            return _EVERYTHING if is_due else ()
+            return _EVERYTHING if is_placeable(row) or frees_capacity else ()
         if type(row) is Operation:
             return _EVERYTHING if may_change_loss_advice(change.old, row) else ()
-        if type(row) is Stack and may_change_affinity(self.store.tables, change.old, row):
-            return _EVERYTHING
         is_ignored = type(row) is Stack and not (row.host_paths or index_groups(row.spec))
         return () if is_ignored else _EVERYTHING
-
-    def _may_unblock(self, task: Task) -> bool:
-        """Return whether a task has just been placed, and may have followers that wait for it."""
-        if task.status.state is not TaskState.ASSIGNED:
-            return False
-        service = self.store.tables.get(Service, task.service_id)
-        return service is not None and self.store.tables.uses_affinity(service.stack_id)
 
     async def reconcile(self, key: Hashable) -> None:
         """Assign pending tasks to nodes."""

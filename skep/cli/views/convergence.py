@@ -175,6 +175,7 @@ def warnings(views: Sequence[ServiceView]) -> list[str]:
                 f"warning: {view.service.name}: {unused}; continued without waiting any longer; "
                 + listening.ADVICE
             )
+        lines += (f"warning: {problem}" for problem in view.affinity_problems)
         for problem in view.path_problems:
             affected.setdefault(problem, []).append(view.service.name)
     lines += [

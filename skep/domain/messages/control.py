@@ -389,6 +389,10 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """The copies of the service's images from external registries."""
     image_status: ImageStatus | None = None
     """Whether a newer image exists. Absent for processes, and for users of other stacks."""
+    affinity_problems: tuple[str, ...] = ()
+    """The service's required affinity rules that no longer hold, each with a remedy. They do not
+    prevent convergence, because rules apply only when a task is placed.
+    """
 
 
 class StackStatus(enum.Enum):

@@ -9,12 +9,12 @@ import pytest
 from skep.domain.affinity import AffinityGraph, Link
 from skep.domain.base import NodeId
 from skep.domain.rows.objects import Task
-from skep.manager.orchestration.orchestrator.core.affinity import AffinityMoves, AffinityWatch
-from skep.manager.orchestration.scheduler.core.affinity import layout, ranking, rules
+from skep.manager.api.control import reads
+from skep.manager.orchestration.scheduler.core.affinity import layout, rules
 from skep.manager.orchestration.scheduler.core.affinity.binding import StackRules
 from skep.manager.orchestration.scheduler.core.load import RunSlot
 from tests.sim.ablations.ablation import Ablation
-from tests.sim.scenarios.affinity import DISTURBED, UNSATISFIED
+from tests.sim.scenarios.affinity import MISREPORTED, UNSATISFIED
 from tests.support.affinity import MISPLACED
 
 
@@ -54,14 +54,6 @@ def _count_the_own_slot(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def _leave_with_a_stopped_target(patch: pytest.MonkeyPatch) -> None:
-    def find_absent(stack: layout.Layout, name: str, _: RunSlot, node_id: NodeId) -> Link | None:
-        links = stack.graph.target_links(name)
-        return next((at for at in links if not rules.is_hosted(stack, at.target, node_id)), None)
-
-    patch.setattr(rules, "find_departed", find_absent)
-
-
 AFFINITY = {
     "a task avoids the nodes of its rivals": _replace(rules, "find_conflict", None, MISPLACED),
     "a rule also binds the service that it names": Ablation(
@@ -77,21 +69,9 @@ AFFINITY = {
     "a task does not repel its own successor": Ablation(
         _count_the_own_slot, "affinity", range(2), (UNSATISFIED,)
     ),
-    "a follower moves with its target": _replace(rules, "find_departed", None, UNSATISFIED),
-    "a follower stays while its target is stopped": Ablation(
-        _leave_with_a_stopped_target, "affinity", range(2), (DISTURBED, UNSATISFIED)
-    ),
-    "a service is reconciled when its target or rival changes": _replace(
-        AffinityWatch, "list_affected", (), UNSATISFIED
-    ),
-    "a target moves to a follower that cannot": _replace(
-        AffinityMoves, "_is_requested", False, UNSATISFIED
-    ),
-    "a rival vacates a node for an unschedulable task": _replace(
-        ranking, "find_node_to_vacate", None, UNSATISFIED
-    ),
-    "one rival stops first if both are on every node": _replace(
-        AffinityMoves, "must_stop_first", False, UNSATISFIED
+    "no rule keeps a task from its data": _replace(rules, "is_tied_to_data", False, UNSATISFIED),
+    "a rule that no longer holds is reported": _replace(
+        reads, "list_broken_rules", (), MISREPORTED
     ),
     "a deploy's rules apply before it reaches their service": _replace(
         layout, "list_waiting", {}, UNSATISFIED, MISPLACED

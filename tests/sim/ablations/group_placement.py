@@ -12,7 +12,6 @@ from skep.manager.orchestration.scheduler.core import filters, place
 from skep.manager.orchestration.scheduler.core.load import NodeLoad
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.workloads.mounts.core import adoption
-from skep.manager.workloads.resources.core import holds
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.cluster.databases import Kind, Role
 from tests.sim.environment.world import Scenario
@@ -69,6 +68,6 @@ GROUP_PLACEMENT = {
         planning, "name_root", lambda _, name: name, split_data, "cannot run on node w3"
     ),
     "a move stops the whole instance": _replace(
-        holds, "_list_group_tasks", lambda *_: [], split_data, LEFT_BEHIND
+        planning, "list_companions", lambda *_: [], split_data, LEFT_BEHIND
     ),
 }

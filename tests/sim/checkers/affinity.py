@@ -1,4 +1,4 @@
-"""Checks that no task is placed against a required affinity rule."""
+"""Checks that no task is placed against a required affinity rule, except next to its data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,14 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
-from tests.support.affinity import MISPLACED, Rule, list_one_sided, list_rules, list_violations
+from tests.support.affinity import (
+    MISPLACED,
+    Rule,
+    list_one_sided,
+    list_rules,
+    list_violations,
+    returns_to_data,
+)
 
 
 class AffinityChecker:
@@ -37,4 +44,5 @@ class AffinityChecker:
             is_new = not (isinstance(old, Task) and old.node_id)
             if isinstance(task, Task) and task.node_id and is_new and not task.owner_task_ids:
                 for violation in list_violations(tables, task, rules):
-                    self._fail(f"{MISPLACED}: {violation}")
+                    if not returns_to_data(tables, task, changes):
+                        self._fail(f"{MISPLACED}: {violation}")

@@ -37,7 +37,6 @@ from skep.manager.orchestration.services.groups import group_of
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.rollback_specs import find_mismatch
 from tests.sim.cluster.operator_services import has_host_port
-from tests.support.affinity import list_rules, list_violations
 
 # Status transitions that managers make automatically. All others require a user request.
 EDGES = {
@@ -500,28 +499,10 @@ class UpdateChecker:
         if is_restarted or (ready and self._moves_stop_first(service, node, old)):
             floor.is_armed = False
             return
-        if self._yields_to_affinity(service, old, tables, is_prepared=bool(ready)):
-            floor.is_armed = False
-            return
         if service.hold_reason(old.slot) or service.is_stopped:
             self._floors[service.id].is_armed = False
             return
         self._check_stopped(service, old, tables, new.updated_at_ns)
-
-    def _yields_to_affinity(
-        self, service: Service, old: Task, tables: Tables, *, is_prepared: bool
-    ) -> bool:
-        """Return whether an affinity rule may stop a task before its successor serves.
-
-        That is a stop-first move, or a task that shares its node with a rival while another serves.
-        """
-        rules = {(n, r) for n, r in list_rules(tables) if service.name in (n, r.service)}
-        if rules and is_prepared and self._forbids_overlap(service, old):
-            return True
-        tasks = self._tasks[service.id].values()
-        has_peer = any(task.node_id != old.node_id and is_serving(task) for task in tasks)
-        apart = {(name, rule) for name, rule in rules if not rule.is_same}
-        return has_peer and any(list_violations(tables, old, apart))
 
     def _is_held(self, service: Service, node: Node, old: Task) -> bool:
         """Return whether a task on a drained node is pinned there by its data."""

@@ -1,7 +1,7 @@
 """Services with affinity rules are deployed, moved and changed, first by script and then at random.
 
 `AffinityChecker` checks every placement. After each step of the script, and after the storm, all
-services must converge on nodes that satisfy all rules.
+services must converge, and report exactly the rules that no longer hold.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from skep.client import ClientError, Cluster
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
@@ -28,17 +28,20 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
+from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.status import service_view
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.engine import TaskBehavior
+from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.stacks import inject_random_outage
 from tests.sim.scenarios.updates import start_cluster
 from tests.support.affinity import different, list_rules, list_violations, same
 
-UNSATISFIED = "the services satisfy their affinity rules"
-DISTURBED = "a follower was replaced although its target had only stopped"
+UNSATISFIED = "the services with affinity rules converge"
+DISTURBED = "a follower was replaced because of its target"
+MISREPORTED = "the status misreports the affinity rules"
 ACTIONS = 14
 STEP_S = 30.0
 SETTLED_S = 200.0
@@ -81,25 +84,22 @@ async def affinity(world: World) -> None:
 async def _follow(shop: Shop, nodes: list[str]) -> None:
     web = _service("web", same("db"), replicas=2)
     await shop.deploy(_stack(web, _service("db", at=f"=={nodes[4]}"), order=("db", "web")))
-    await shop.deploy(_stack(web, _service("db", at=f"=={nodes[3]}")))
     starts = shop.cluster.starts["web.1"]
+    await shop.deploy(_stack(web, _service("db", at=f"=={nodes[3]}")))
     await shop.deploy(_stack(web, _service("db", replicas=0)))
     if shop.cluster.starts["web.1"] != starts:
         raise Violation(DISTURBED)
-    # The target has to come to this follower.
-    await shop.deploy(_stack(web, _service("db")))
-    await shop.deploy(_stack(_service("web", same("db"), at=f"=={nodes[0]}"), _service("db")))
+    # The target leaves the data of this follower, which is then updated.
+    log = _with_data(_service("log", same("db")))
+    for release, node in (("1", nodes[4]), ("1", nodes[3]), ("2", nodes[3])):
+        await shop.deploy(_stack(web, with_release(log, release), _service("db", at=f"=={node}")))
 
 
 async def _separate(shop: Shop, nodes: list[str]) -> None:
     for name in nodes[2:]:
         await shop.client.nodes.update(name, availability=Availability.PAUSE)
-    web, db = _service("web", replicas=2), _service("db", replicas=2)
-    spread = (with_value(spec, "task.placement.max_replicas_per_node", 1) for spec in (web, db))
-    await shop.deploy(_stack(*(with_release(spec, "2") for spec in spread)))
-    # Each of the two nodes has both services.
-    web = with_release(_service("web", different("db"), replicas=2), "2")
-    await shop.deploy(_stack(web, with_release(db, "2")))
+    web = with_release(_service("web", different("db")), "2")
+    await shop.deploy(_stack(web, with_release(_service("db"), "2")))
     # The old rule of the waiting service contradicts the new one.
     web, db = _service("web"), _service("db", same("web"))
     await shop.deploy(_stack(web, db, order=("db", "web")))
@@ -109,10 +109,11 @@ async def _separate(shop: Shop, nodes: list[str]) -> None:
     # One pass sees three tasks that exclude each other, and only two nodes.
     await shop.client.stacks.deploy(_stack(web, _service("db", different("db"), replicas=3)))
     await asyncio.sleep(2.0)
-    # The second service can run only where the first one does.
-    await shop.deploy(_stack(_service("web", replicas=2), _service("db", replicas=0)))
-    db = _service("db", at=f"=={nodes[0]}")
-    await shop.deploy(_stack(_service("web", different("db"), replicas=2), db))
+    # The second service can run only where the first one is stopping.
+    at = f"=={nodes[0]}"
+    for count in (1, 0):
+        web = _service("web", different("db"), replicas=count, at=at)
+        await shop.deploy(_stack(web, _service("db", replicas=1 - count, at=at)))
 
 
 class Shop:
@@ -122,13 +123,18 @@ class Shop:
         self.cluster, self.client = cluster, client
 
     async def deploy(self, stack: StackSpec, within_s: float = STEP_S) -> None:
-        """Deploy a stack, and wait until its services satisfy their rules."""
-        await self.client.stacks.deploy(stack)
+        """Deploy a stack, and wait until its services converge, and check their reports."""
+        await self.client.stacks.deploy(stack, prune=True)
         await self.cluster.world.eventually(
-            UNSATISFIED, lambda: self._is_satisfied(stack), within_s=within_s
+            UNSATISFIED, lambda: self._is_converged(stack), within_s=within_s
         )
+        for spec in stack.services:
+            reported = (await self.client.services.get(spec.name)).affinity_problems
+            broken = _list_broken(read_tables(self.cluster), spec.name)
+            if bool(reported) != bool(broken):
+                raise Violation(f"{MISREPORTED} of {spec.name}: {reported}, but {broken}")
 
-    def _is_satisfied(self, stack: StackSpec) -> bool:
+    def _is_converged(self, stack: StackSpec) -> bool:
         if (leader := self.cluster.leader()) is None:
             return False
         view = leader.store.tables
@@ -139,9 +145,14 @@ class Shop:
         if {row.spec.task for row in services} != {spec.task for spec in stack.services}:
             return False
         tasks = [t for row in services for t in view.tasks_of_service(row.id) if not t.is_terminal]
-        is_done, rules = all(task.is_wanted for task in tasks), list_rules(view)
-        is_done &= all(service_view(view, row).is_converged for row in services)
-        return is_done and not any(any(list_violations(view, task, rules)) for task in tasks)
+        is_done = all(task.is_wanted for task in tasks)
+        return is_done and all(service_view(view, row).is_converged for row in services)
+
+
+def _list_broken(view: View, name: str) -> list[str]:
+    rules = {entry for entry in list_rules(view) if entry[0] == name}
+    tasks = (task for task in view.all(Task) if task.service_name == name and not task.is_terminal)
+    return [violation for task in tasks for violation in list_violations(view, task, rules)]
 
 
 SPECS = (

@@ -24,9 +24,13 @@ from skep.manager.orchestration import ledger
 from skep.manager.orchestration.dispatcher.core.nodes import nodes_sharing_engine
 from skep.manager.orchestration.scheduler.core.filters import first_failed_filter
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
-from skep.manager.orchestration.scheduler.core.members import as_root_task, name_root
+from skep.manager.orchestration.scheduler.core.members import (
+    as_root_task,
+    list_instance_tasks,
+    name_root,
+)
 from skep.manager.orchestration.scheduler.core.place import count_loads
-from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, is_pinned
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.volumes.copies import unusable_reason
@@ -213,6 +217,28 @@ def _list_requirements(view: View, move: VolumeMove) -> Iterator[TaskRequirement
                 yield requirements
 
 
+def list_companions(view: View, move: VolumeMove) -> list[Task]:
+    """Return the tasks that a move takes along because of their groups or of affinity rules."""
+    locations = (at for row in list_volumes(view, move) for at in locations_on(row, move.source_id))
+    slots = sorted({(at.service_name, at.slot) for at in locations})
+    members = [task for slot in slots for task in list_instance_tasks(view, *slot)]
+    return members + [requirements.task for requirements in _list_partners(view, move)]
+
+
+def _list_partners(view: View, move: VolumeMove) -> list[TaskRequirements]:
+    """Return the tasks without local data that must leave the source for their rules to hold."""
+    reader, tasks = RequirementsReader(view), dict[TaskId, Task]()
+    for service_id in dict.fromkeys(r.task.service_id for r in _list_requirements(view, move)):
+        if (rules := reader.find_rules(service_id)) is not None:
+            tasks |= {task.id: task for task in rules.list_partners(service_id, move.target_id)}
+    local = (reader.read(task) for task in tasks.values() if task.node_id == move.source_id)
+    return [partner for partner in local if partner and not is_pinned(view, partner)]
+
+
+def _list_arrivals(view: View, move: VolumeMove) -> list[TaskRequirements]:
+    return [*_list_requirements(view, move), *_list_partners(view, move)]
+
+
 def is_in_use(view: View, move: VolumeMove) -> bool:
     """Return whether any service needs the volumes of a move."""
     return any(_list_requirements(view, move))
@@ -234,7 +260,7 @@ def _find_placement_problem(view: View, move: VolumeMove, target: Node) -> str:
     for row in (row for row in volumes if row.name in move.names):
         moved.update(row)
     reader = RequirementsReader(moved)
-    for requirements in map(places.restrict, _list_requirements(view, move)):
+    for requirements in map(places.restrict, _list_arrivals(view, move)):
         if (rules := reader.find_rules(requirements.task.service_id)) is not None:
             requirements = replace(requirements, affinity=rules.relax())
         reason = ""
@@ -262,7 +288,7 @@ def _count_load(view: View, move: VolumeMove, target: Node) -> NodeLoad:
     planned = [other for _, other in list_states(view, VolumeMove)]
     for other in () if move in planned else planned:
         if other.target_id == target.id:
-            for requirements in _list_requirements(view, other):
+            for requirements in _list_arrivals(view, other):
                 loads[target.id].add(requirements)
     return loads[target.id]
 

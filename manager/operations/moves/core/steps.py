@@ -30,7 +30,6 @@ from skep.manager.orchestration.orchestrator.core.slots import is_live
 from skep.manager.orchestration.scheduler.core.members import (
     find_root_task,
     list_bound,
-    list_instance_tasks,
     name_root,
 )
 from skep.manager.orchestration.stops import stop_task
@@ -67,12 +66,11 @@ def list_claims(view: View, move: VolumeMove) -> list[OperationClaim]:
     """Return what a move needs from start to finish."""
     volumes = planning.list_volumes(view, move)
     locations = (at for row in volumes for at in planning.locations_on(row, move.source_id))
-    slots = {(location.service_name, location.slot) for location in locations}
-    members = {task.service_name for slot in slots for task in list_instance_tasks(view, *slot)}
+    names = {row.service_name for row in planning.list_companions(view, move)}
     return [
         *map(claims.on_node, (move.source_id, move.target_id)),
         *map(claims.on_volume, move.names),
-        *map(claims.on_service, sorted(members.union(name for name, _ in slots))),
+        *map(claims.on_service, sorted(names.union(at.service_name for at in locations))),
     ]
 
 
@@ -167,6 +165,7 @@ def cancel(step: Step[VolumeMove], force: bool) -> None:
 
 def find_hold_blocker(tx: Transaction, move: VolumeMove) -> OperationWait | None:
     """Return why the services of a move may not be stopped now, or None if they may."""
+    companions = planning.list_companions(tx, move)
     blockers = (
         holds.find_hold_blocker(
             tx,
@@ -174,7 +173,7 @@ def find_hold_blocker(tx: Transaction, move: VolumeMove) -> OperationWait | None
             tx.now_ns,
             move.source_id,
             ignore_budget=move.ignore_budget,
-            with_groups=True,
+            companions=companions,
         )
         for volume in planning.list_volumes(tx, move)
     )
@@ -224,7 +223,8 @@ def _record_copies(tx: Transaction, move: VolumeMove, node_id: NodeId, *, is_par
 def _create_trials(tx: Transaction, move: VolumeMove, new_id: NewId) -> None:
     """Have the target prepare a task of each running service, which also pulls its image."""
     volumes = planning.list_volumes(tx, move)
-    users = (task for row in volumes for task in holds.find_users(tx, row, move.source_id))
+    users = [task for row in volumes for task in holds.find_users(tx, row, move.source_id)]
+    users += planning.list_companions(tx, move)
     live = (task for task in users if is_live(task) and not task.run and task.origin is None)
     roots = (find_root_task(tx, task) for task in live)
     for root in {task.service_id: task for task in roots}.values():
@@ -327,6 +327,7 @@ def _hold_services(step: Step[VolumeMove]) -> None:
         # Another operation may have borrowed the volumes, and put data on the target.
         fail(step, problem)
     else:
+        companions = planning.list_companions(tx, move)
         for volume in planning.list_volumes(tx, move):
             for node_id in (move.source_id, move.target_id):
                 holds.hold_volume(
@@ -335,7 +336,7 @@ def _hold_services(step: Step[VolumeMove]) -> None:
                     step.id,
                     node_id=node_id,
                     ignore_budget=move.ignore_budget,
-                    with_groups=True,
+                    companions=companions,
                 )
         step.update(service_ids=tuple(row.id for row in holds.held_services(tx, step.id)))
         step.enter(OperationPhase.STOPPING)
@@ -356,21 +357,28 @@ def _list_services(view: View, move: VolumeMove) -> list[Service]:
     return [service for id_ in move.service_ids if (service := view.get(Service, id_))]
 
 
-def _list_new_tasks(step: Step[VolumeMove], *, with_groups: bool) -> list[Task]:
+def _list_new_tasks(step: Step[VolumeMove], *, with_companions: bool) -> list[Task]:
     """Return the tasks that have been assigned to the new copies or are waiting for them.
 
-    `with_groups` adds the other members of their groups.
+    `with_companions` adds the other members of their groups, and their partners by affinity.
     """
     view, move = step.tx, step.state
-    name_of = functools.cache(lambda name: name_root(view, name) if with_groups else name)
+    name_of = functools.cache(lambda name: name_root(view, name) if with_companions else name)
     volumes = planning.list_volumes(view, move)
     locations = (at for row in volumes for at in planning.locations_on(row, move.target_id))
     slots = {(name_of(location.service_name), location.slot) for location in locations}
+    with_data = {name for name, _ in slots}
+
+    def is_moved(task: Task) -> bool:
+        if (name := name_of(task.service_name)) in with_data:
+            return (name, task.slot) in slots
+        return with_companions and task.created_at_ns >= step.operation.created_at_ns
+
     return [
         task
         for service_id in move.service_ids
         for task in view.tasks_of_service(service_id)
-        if (name_of(task.service_name), task.slot) in slots
+        if is_moved(task)
         and task.node_id in (None, move.target_id)
         and (task.is_wanted or task.updated_at_ns > step.operation.phase_started_at_ns)
     ]
@@ -384,8 +392,8 @@ def may_have_started(task: Task) -> bool:
 
 def _await_start(step: Step[VolumeMove]) -> None:
     tx, move = step.tx, step.state
-    tasks, services = _list_new_tasks(step, with_groups=True), _list_services(tx, move)
-    started = list(filter(may_have_started, _list_new_tasks(step, with_groups=False)))
+    tasks, services = _list_new_tasks(step, with_companions=True), _list_services(tx, move)
+    started = list(filter(may_have_started, _list_new_tasks(step, with_companions=False)))
     # Finished tasks are deleted, so the row has to remember that there were any.
     is_gone = len(services) < len(move.service_ids) or tx.get(Node, move.target_id) is None
     has_run = any(task.status.is_up or task.is_terminal or not task.is_wanted for task in started)

@@ -20,6 +20,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.core import claims
 from skep.manager.orchestration.orchestrator.core.slots import is_up_to_date
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.services.groups import group_of
 
 
@@ -40,6 +41,8 @@ def find_obstacle(view: View, snapshot: Snapshot) -> Text:
     """Return why a service's tasks must stay where they are, or "" if they may be moved."""
     if group_of(view, snapshot.service) is not None:
         return "it shares namespaces with other services"
+    if RequirementsReader(view).find_rules(snapshot.service.id) is not None:
+        return "an affinity rule applies to it"
     return _find_in_spec(snapshot) or _find_in_status(view, snapshot)
 
 
@@ -48,8 +51,6 @@ def _find_in_spec(snapshot: Snapshot) -> Text:
     tasks = [task for task in snapshot.tasks if task.is_wanted]
     if spec.has_members or is_numbered(spec):
         return "it has members or numbered replicas"
-    if snapshot.affinity is not None:
-        return "an affinity rule applies to it"
     if any(map(snapshot.find_check_revision, tasks)):
         return "it has a safe-to-stop check"
     # Even with `x-movable`, the data would stay behind.

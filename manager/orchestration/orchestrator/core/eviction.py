@@ -118,7 +118,7 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
     is_worth_keeping = may_get_traffic(old) or (is_live(old) and not snapshot.is_draining(old))
     if not may_serve(old) and any(map(may_get_traffic, slot.predecessors)):
         is_worth_keeping = False  # It has not taken over yet.
-    if not is_worth_keeping or snapshot.is_held_on_drained_node(old) or snapshot.must_make_way(old):
+    if not is_worth_keeping or snapshot.is_held_on_drained_node(old):
         replace_immediately(snapshot, slot, reason, plan)
         return 0
     if _move_successors(snapshot, slot, old):

@@ -119,9 +119,6 @@ def reconcile(snapshot: Snapshot) -> Plan:
         plan = Plan()
         for task in snapshot.provisional:
             plan.decide().stop(task, "the service is changing")
-    if snapshot.affinity is not None and snapshot.affinity.is_waited_for:
-        # Nothing notifies us when other services free capacity.
-        plan.recheck(snapshot.now_ns + PLACEMENT_RECHECK_NS)
     if snapshot.membership is not None:
         following.stop_dependents(snapshot.membership, plan)
     return plan
@@ -375,8 +372,6 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
                     plan.decide().mark_lost(old, snapshot.now_ns, loss)
                 continue
             reason = loss
-        elif snapshot.must_make_way(old):
-            reason = "it makes way for a rival"
         elif (misplaced := snapshot.eviction_reason(old)) is not None:
             if current.revision != old.revision and not _is_late_update(snapshot, slot):
                 # To move, the old task needs a successor of the same revision. During an update,

@@ -33,7 +33,6 @@ from skep.domain.spec.service import (
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.timeline import Timeline, read_timeline
-from skep.manager.orchestration.orchestrator.core.affinity import AffinityMoves
 from skep.manager.orchestration.orchestrator.core.downgrades import protected_task_revision
 from skep.manager.orchestration.orchestrator.core.membership import (
     Instance,
@@ -93,7 +92,7 @@ class Snapshot:
     depends on other services.
     """
     incompatibility: Callable[[Node, int], str | None] = lambda *_: None
-    """Returns why a node could not run tasks of a revision even if it were empty."""
+    """Returns why a node could not get a new task of a revision, whatever its free capacity."""
     excludes_successor: Callable[[int], bool] = lambda _: False
     """Returns whether two tasks of a revision can never share a node."""
     base_task_revision: int | None = None
@@ -132,8 +131,6 @@ class Snapshot:
     """Returns snapshots of the other services that share the budget."""
     find_check_revision: Callable[[Task], Revision | None] = lambda _: None
     """Returns the revision with the safe-to-stop check that applies to a task."""
-    read_affinity: Callable[[], AffinityMoves | None] = lambda: None
-    """Returns the effect of the affinity rules that concern the service, if there are any."""
     silent_ns: SilentNs = never_silent
     provisional: Sequence[Task] = ()
     """The tasks that are about to replace others. They are not included in `tasks`."""
@@ -152,8 +149,6 @@ class Snapshot:
         """
         if self.now_ns < earlier.now_ns or not self._has_same_group(earlier):
             return False
-        if self.affinity or earlier.affinity:
-            return False
         is_same = self.service is earlier.service and self.nodes == earlier.nodes
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
         is_same = is_same and self.timeline == earlier.timeline
@@ -170,15 +165,6 @@ class Snapshot:
             return new is old
         is_joining = bool(new.owner_names) and not self.tasks
         return is_joining and new.others == old.others and new.instances == old.instances
-
-    @functools.cached_property
-    def affinity(self) -> AffinityMoves | None:
-        """The result of `read_affinity`."""
-        return self.read_affinity()
-
-    def must_make_way(self, task: Task) -> bool:
-        """Return whether an evicted task must stop before its successor can get a node."""
-        return self.affinity is not None and self.affinity.must_stop_first(task)
 
     @property
     def spec(self) -> ServiceSpec:
@@ -485,8 +471,7 @@ class Snapshot:
         is_crowded = (node.id, task.slot) in self._crowded
         crowded = "too many replicas on the node" if is_crowded else None
         outage = "engine unavailable" if node.outages and self._must_escape(task) else None
-        reason = self.unfit_reason(node, task.revision) or crowded or outage or _find_unlisted(task)
-        return reason if reason or self.affinity is None else self.affinity.find_eviction(task)
+        return self.unfit_reason(node, task.revision) or crowded or outage or _find_unlisted(task)
 
     def find_engine_outage(self, task: Task) -> NodeOutage | None:
         """Return the confirmed outage of a task's engine on its node, if there is one."""
@@ -576,21 +561,13 @@ class Snapshot:
             and not node.outages
             and node.availability is not Availability.DRAIN
             and self._meets_constraints(node, revision)
-            and self.affinity is None
         )
 
     def is_selected(self, node: Node) -> bool:
         """Return whether a node would run the service's tasks if it were active."""
         revision = self.service.task_revision
         is_compatible = node.runs_tasks and self.incompatibility(node, revision) is None
-        is_compatible = is_compatible and self._find_exclusion(node) is None
         return is_compatible and self._meets_constraints(node, revision)
-
-    def _find_exclusion(self, node: Node) -> str | None:
-        """Return the affinity rule that keeps a global service off a node, if there is one."""
-        if self.spec.mode.is_counted or self.affinity is None:
-            return None
-        return self.affinity.find_exclusion(node.id)
 
     def is_on_unresponsive_node(self, task: Task) -> bool:
         """Return whether a task's node is silent, but has not reached its timeout yet."""
@@ -620,8 +597,6 @@ class Snapshot:
             return "node drained"
         if not self._meets_constraints(node, revision):
             return "node no longer meets the constraints"
-        if reason := self._find_exclusion(node):
-            return reason
         return None if is_placed else self.incompatibility(node, revision)
 
     @functools.cached_property
@@ -766,6 +741,9 @@ def read_snapshot(
         )
 
     def incompatibility_reason(node: Node, revision: int) -> str | None:
+        rules = None if service.spec.mode.is_counted else requirements.find_rules(service.id)
+        if rules is not None and (reason := rules.find_exclusion(service.id, node.id)):
+            return reason
         required = requirements_of(revision)
         return None if required is None else incompatibility(node, required)
 
@@ -786,10 +764,6 @@ def read_snapshot(
         if member.id not in members:
             members[member.id] = read_snapshot(view, member, now_ns, new_id, silent_ns)
         return members[member.id]
-
-    def read_affinity() -> AffinityMoves | None:
-        rules = requirements.find_rules(service.id)
-        return None if rules is None else AffinityMoves(rules.layout, service.id)
 
     writers = functools.cache(lambda: previous_writers(view, service))
     return Snapshot(
@@ -824,7 +798,6 @@ def read_snapshot(
             for peer in find_peers(view, service)
         ],
         find_check_revision=lambda task: find_check_revision(view, service, task),
-        read_affinity=read_affinity,
         silent_ns=silent_ns,
         provisional=list_provisional(view, service.id),
         membership=read_membership(view, service, tasks),

@@ -382,8 +382,8 @@ class CapacityChecker:
         if any(member.volumes or member.path_nodes is not None for member in everyone):
             places = self._places
             restrict = places.restrict_as_member if task.owner_task_ids else places.restrict
-            nodes = restrict(requirements).nodes
-            if nodes is not None and node_id not in nodes:
+            requirements = restrict(requirements)
+            if requirements.nodes is not None and node_id not in requirements.nodes:
                 return False
         load = self._count_node(node)
         with load.without(self._by_slot.get((node_id, task.service_id, task.run_slot), ())):

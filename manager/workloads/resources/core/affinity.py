@@ -1,4 +1,4 @@
-"""Rejects the changes that would leave an affinity rule impossible to satisfy."""
+"""Rejects affinity rules that are impossible to satisfy, and reports those that no longer hold."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.affinity.layout import Layout
+from skep.manager.orchestration.scheduler.core.affinity.rules import has_left, list_blockers
+from skep.manager.orchestration.scheduler.core.load import RunSlot
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.services.group_rules import list_final_specs
 
@@ -58,43 +61,6 @@ def _check_stack(tx: Transaction, old: Stack | None, stack: Stack) -> None:
                 f"{KEY} of {link.service}: {link.describe()}, but {reason}; move the data with "
                 "'skep volume move' first, or set 'required: false'"
             )
-    if stranded := _list_stranded(layout):
-        existing = _list_stranded(Layout(tx.base, stack.id, RequirementsReader))
-        for key, message in stranded.items():
-            if key not in existing:
-                raise failed_precondition(message)
-
-
-def _list_stranded(layout: Layout) -> dict[tuple[str, str, NodeId], str]:
-    """Describe the data of followers that their targets cannot join, by rule and node."""
-    stranded: dict[tuple[str, str, NodeId], str] = {}
-    needed: dict[str, set[NodeId]] = {}
-    for link in layout.graph.links:
-        if not (link.is_same and link.rule.is_required) or link.source == link.target:
-            continue
-        follower, target = layout.services[link.source].spec, layout.services[link.target].spec
-        if not follower.replicas or not (target.replicas or layout.is_global(link.target)):
-            continue
-        for node_id in _list_data_nodes(layout, link.source):
-            nodes = needed.setdefault(link.target, set())
-            nodes.add(node_id)
-            if node_id not in layout.list_eligible(link.target):
-                reason = (
-                    f"which {link.target} cannot use; allow {link.target} on that node until "
-                    "'skep volume move' has moved the data"
-                )
-            elif len(nodes) > layout.count_slots(link.target) and target.autoscale is None:
-                reason = (
-                    f"and the replicas of {link.target} are needed on other nodes; add one, move "
-                    "the data with 'skep volume move' first"
-                )
-            else:
-                continue
-            stranded[link.service, link.rule.service, node_id] = (
-                f"{KEY} of {link.service}: {link.describe()}, but {link.source} has its data on "
-                f"node {layout.nodes[node_id].name}, {reason}, or set 'required: false'"
-            )
-    return stranded
 
 
 def _has_rule(specs: Mapping[str, ServiceSpec], link: Link) -> bool:
@@ -123,3 +89,48 @@ def _list_data_nodes(layout: Layout, name: str) -> list[NodeId]:
     slots = () if layout.is_global(name) else layout.options(name)
     pins = (layout.locate(layout.describe(name, slot)).data_nodes for slot in slots)
     return [min(nodes[0]) for nodes in pins if nodes and len(nodes[0]) == 1]
+
+
+def list_broken_rules(view: View, service: Service) -> tuple[str, ...]:
+    """Describe each required rule of a service that its tasks do not meet, with a remedy."""
+    if not service.spec.task.placement.affinity or service.spec.mode.is_job:
+        return ()
+    if (stack_rules := RequirementsReader(view).find_rules(service.id)) is None:
+        return ()
+    layout, messages = stack_rules.layout, []
+    for link in layout.graph.links:
+        if link.service != service.name or not link.rule.is_required:
+            continue
+        for slot, task in sorted(layout.footprint(link.source).staying.items()):
+            if task.node_id and _is_broken(layout, link, slot, task.node_id):
+                messages.append(
+                    f"{KEY} rule '{link.describe()}' does not hold on node "
+                    f"{layout.nodes[task.node_id].name}; "
+                    + _advise(layout, link, task.slot, task.node_id)
+                )
+                break
+    return tuple(messages)
+
+
+def _is_broken(layout: Layout, link: Link, slot: RunSlot, node_id: NodeId) -> bool:
+    if link.is_same:
+        return has_left(layout, link.target, node_id)
+    return any(t.is_wanted for t in list_blockers(layout, link, link.source, slot, node_id))
+
+
+def _advise(layout: Layout, link: Link, slot: int, node_id: NodeId) -> str:
+    """Name the service whose constraints and storage allow a node that meets a broken rule."""
+    own = layout.options(link.source).get(slot, layout.list_eligible(link.source))
+    theirs, hosts = layout.list_eligible(link.target), layout.footprint(link.target).list_hosts()
+    if link.is_same:
+        choices = own & hosts, theirs & {node_id}
+    else:
+        choices = own - hosts, theirs - layout.footprint(link.source).list_hosts()
+    for name, nodes in zip((link.source, link.target), choices, strict=True):
+        # A restart takes a global service off the nodes without its target, but off no others.
+        if nodes and (link.is_same or not layout.is_global(name)):
+            return f"to place {name} again: skep restart service/{name}"
+    return (
+        "no other node is possible: change the constraints or replica counts, add a node, or move "
+        "the data with 'skep volume move'"
+    )

@@ -15,7 +15,6 @@ from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
-from skep.manager.orchestration.scheduler.core.affinity.ranking import can_make_way
 from skep.manager.orchestration.scheduler.core.load import loads_by_node
 from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.scheduler.core.place import count_loads, place
@@ -53,21 +52,13 @@ def list_drain_warnings(view: View, nodes: Sequence[Node], moved: Container[str]
         reader = RequirementsReader(_assume_drained(view, drained.values(), moved))
     slots: dict[tuple[str, str], list[str]] = {}
     for result in place([*evicted.values()], loads, reader.read, VolumeLocations(volumes, loads)):
-        if result.explanation and not _gets_a_rivals_node(reader, result.task):
+        if result.explanation:
             key = result.task.service_name, result.explanation
             slots.setdefault(key, []).append(result.task.name)
     return warnings + [
         f"{join_names(names)} cannot run elsewhere: {reason}"
         for (_, reason), names in sorted(slots.items())
     ]
-
-
-def _gets_a_rivals_node(reader: RequirementsReader, task: Task) -> bool:
-    """Return whether the orchestrator would move other tasks to make a node available."""
-    rules = reader.find_rules(task.service_id)
-    if rules is None or (requirements := rules.layout.read(task)) is None:
-        return False
-    return can_make_way(rules.layout, requirements)
 
 
 def _assume_drained(view: View, drained: Iterable[Node], moved: Container[str]) -> View:

@@ -23,7 +23,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.disruptions import describe_violation
-from skep.manager.orchestration.scheduler.core.members import list_bound, list_instance_tasks
+from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader, is_pinned
 from skep.manager.orchestration.scheduler.core.volumes import belongs_to_slot
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher
@@ -45,7 +45,7 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
     with_dependents: bool = False,
     ignore_budget: bool = False,
     is_restore: bool = False,
-    with_groups: bool = False,
+    companions: Sequence[Task] = (),
 ) -> OperationWait | None:
     """Return what `hold_volume` has to wait for, or None if it would succeed now."""
     if reason := diverged_reason(view, volume, node_id):
@@ -62,7 +62,7 @@ def find_hold_blocker(  # noqa: PLR0913 - the options of hold_volume
             return OperationWait(reason=WaitReason.RUN, subject=task.name, detail=detail)
     stopped: list[Task] = []
     sleepers = find_sleepers(view, volume, node_id)
-    users += _list_group_tasks(view, volume, node_id) if with_groups else ()
+    users += companions
     for service_id, slots in _select_slots(view, users, sleepers, with_dependents).items():
         service = find(view, Service, service_id)
         tasks = [
@@ -116,7 +116,7 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     with_dependents: bool = False,
     ignore_budget: bool = False,
     is_restore: bool = False,
-    with_groups: bool = False,
+    companions: Sequence[Task] = (),
     force: bool = False,
 ) -> None:
     """Stop the tasks that mount a locked volume, and keep new tasks off it.
@@ -126,8 +126,8 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     and updates, and leaves running jobs to finish. Otherwise, the jobs of previews are stopped.
     The budgets and updates of previews are always ignored. For `is_restore`, see `ServiceHold`.
 
-    Tasks that use the namespaces of a stopped task always stop too. `with_groups` also stops the
-    other members of its group, so that they can start on another node.
+    Tasks that use the namespaces of a stopped task always stop too. So do `companions`, which
+    are to start on another node with the volume's users.
 
     Raises:
         CallError: The operation does not have the lock, a job or one-off run is using the volume,
@@ -145,13 +145,13 @@ def hold_volume(  # noqa: PLR0913 - the options are keyword-only
     held = replace(lock, is_held=True, held_nodes=nodes, released_services=())
     if held != lock:
         blocker = find_hold_blocker(
-            tx, volume, tx.now_ns, node_id, with_dependents, ignore_budget, is_restore, with_groups
+            tx, volume, tx.now_ns, node_id, with_dependents, ignore_budget, is_restore, companions
         )
         if blocker and not force:
             raise failed_precondition(blocker.detail)
         tx.update(replace(volume, lock=held))
     users, sleepers = find_users(tx, volume, node_id), find_sleepers(tx, volume, node_id)
-    users += _list_group_tasks(tx, volume, node_id) if with_groups else ()
+    users += companions
     selected = _select_slots(tx, users, sleepers, with_dependents)
     hold = ServiceHold(
         operation_id=operation_id,
@@ -294,14 +294,6 @@ def find_sleepers(view: View, volume: Volume, node_id: NodeId | None = None) -> 
         and (service.is_sleeping or not any(view.tasks_of_service(service.id)))
         and not is_in_preview(view, service.id, volume)
     ]
-
-
-def _list_group_tasks(view: View, volume: Volume, node_id: NodeId | None) -> list[Task]:
-    """Return the tasks of the instances in which any member has data in a volume."""
-    slots = {
-        (at.service_name, at.slot) for at in volume.ledger.bound if node_id in (None, at.node_id)
-    }
-    return [task for name, slot in sorted(slots) for task in list_instance_tasks(view, name, slot)]
 
 
 def _select_slots(

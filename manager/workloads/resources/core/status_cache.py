@@ -14,11 +14,9 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
-from skep.domain.rows.stacks import Stack
 from skep.domain.storage import storage_of
 from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.volumes.copies import diverged_reason, list_diverged
 from skep.manager.workloads.resources.core.status import service_view
@@ -29,7 +27,7 @@ PROBLEMS_LIMIT = 5
 class StatusCache:
     """A cache of the service views that clients request (see `database.reconciler.index`)."""
 
-    kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network, Volume, Stack)
+    kinds: tuple[type[Object], ...] = (Service, Revision, Task, Node, Network, Volume)
 
     def __init__(self) -> None:
         self._views: dict[str, ServiceView] = {}
@@ -52,8 +50,7 @@ class StatusCache:
     def status_of(self, view: View, service: Service) -> ServiceView:
         """Return a service's status, from the cache if possible."""
         # A global service also depends on every other service's resource usage on each node.
-        # With affinity rules, a service depends on the tasks of other services.
-        if not service.spec.mode.is_counted or view.uses_affinity(service.stack_id):
+        if not service.spec.mode.is_counted:
             return service_view(view, service)
         status = self._views.get(service.id)
         if status is None:
@@ -63,9 +60,7 @@ class StatusCache:
     def change(self, view: View, old: Object | None, new: Object | None) -> None:
         row: Any = new or old
         kind = type(row)
-        if kind is Stack or kind is Service:
-            if may_change_affinity(view, old, row):
-                self._views.clear()
+        if kind is Service:
             self._views.pop(row.id, None)
             for service in (old, new):
                 if isinstance(service, Service) and self._views:

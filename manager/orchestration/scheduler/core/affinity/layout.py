@@ -23,12 +23,11 @@ from skep.domain.releases import step_parent
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.manager.database.store.core.tables import View, find_affinity_stack
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.filters import incompatibility
-from skep.manager.orchestration.scheduler.core.load import NodeLoad, RunSlot, loads_by_node
-from skep.manager.orchestration.scheduler.core.place import count_loads
+from skep.manager.orchestration.scheduler.core.load import RunSlot, loads_by_node
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
 from skep.manager.orchestration.services.group_rules import list_waiting
@@ -45,13 +44,10 @@ _build_graph = functools.lru_cache(maxsize=32)(AffinityGraph)
 
 
 class Reader(Protocol):
-    """The parts of `RequirementsReader` that a layout uses."""
+    """The part of `RequirementsReader` that a layout uses."""
 
     def read_without_affinity(self, task: Task) -> TaskRequirements | None:
         """Return all other requirements of a task."""
-
-    def without_storage(self, task: Task) -> TaskRequirements | None:
-        """Return the requirements that suffice to count a task."""
 
 
 class Footprint:
@@ -64,17 +60,14 @@ class Footprint:
         """The latest desired task of each slot, unless it has to leave its node."""
         self.last_nodes: dict[RunSlot, NodeId] = {}
         """The node of each slot's latest task, even if that task has terminated."""
-        self.unschedulable: list[Task] = []
-        """The desired tasks for which the scheduler has found no node."""
         self._hosts: Counter[NodeId | None] = Counter()
 
-    def stay(self, task: Task | None, slot: RunSlot) -> None:
-        """Set or clear the task that stays in a slot."""
+    def stay(self, task: Task, slot: RunSlot) -> None:
+        """Set the task that stays in a slot."""
         if (old := self.staying.pop(slot, None)) is not None:
             self._hosts[old.node_id] -= 1
-        if task is not None:
-            self.staying[slot] = task
-            self._hosts[task.node_id] += 1
+        self.staying[slot] = task
+        self._hosts[task.node_id] += 1
 
     def is_host(self, node_id: NodeId, without: RunSlot = NO_SLOT) -> bool:
         """Return whether a task stays on a node, other than that of the slot `without`."""
@@ -114,8 +107,6 @@ class Layout:
         self._footprints: dict[str, Footprint] = {}
         self._options: dict[str, Mapping[int, Nodes]] = {}
         self._distinct: dict[str, tuple[Counter[Nodes], Nodes]] = {}
-        self.vacated: dict[str, NodeId | None] = {}
-        """The results of `ranking.find_node_to_vacate`."""
 
     def _find_vertex(self, row: Service) -> str:
         if row.one_off is None:
@@ -165,11 +156,7 @@ class Layout:
         footprint, service = self.footprint(name), self.services[name]
         is_desired = task.is_wanted and not task.is_terminal
         if task.node_id is None:
-            if is_desired and task.status.error and not (task.is_extra or task.origin):
-                footprint.unschedulable.append(task)
             return
-        if footprint.unschedulable:
-            footprint.unschedulable = [t for t in footprint.unschedulable if t.id != task.id]
         if not task.is_terminal:
             footprint.present.setdefault(task.node_id, {})[task.id] = task
         if slot == NO_SLOT or task.is_extra or service.is_canary_task(task):
@@ -190,14 +177,6 @@ class Layout:
     def nodes(self) -> Mapping[NodeId, Node]:
         """The nodes that run tasks."""
         return {node.id: node for node in self._view.all(Node) if node.runs_tasks}
-
-    def count_load(self, node_id: NodeId, without: Collection[Task] = ()) -> NodeLoad:
-        """Return a node's stored load, as it would be once some of its tasks have exited."""
-        loads, gone = loads_by_node({node_id: self.nodes[node_id]}), {task.id for task in without}
-        tasks = self._view.tasks_of_node(node_id)
-        counted = (t for t in tasks if not (t.id in gone or gone.intersection(t.owner_task_ids)))
-        count_loads(loads, counted, self._reader.without_storage, 0)
-        return loads[node_id]
 
     # --------------------------------------------------------------------- where they could be
 
@@ -235,14 +214,6 @@ class Layout:
             self._distinct[name] = counts, frozenset[NodeId]().union(*counts)
         return self._distinct[name]
 
-    def is_movable(self, task: Task) -> bool:
-        """Return whether the orchestrator could replace a task, or its group, on another node."""
-        name = self.vertices[task.service_id]
-        mode = self.services[name].spec.mode
-        if task.run or task.origin or task.is_extra or mode.is_job or not mode.is_counted:
-            return False
-        return bool(self.options(name).get(task.slot, self.list_eligible(name)) - {task.node_id})
-
     def describe(self, name: str, slot: int) -> TaskRequirements:
         """Return the requirements that a service's next task in a slot would have."""
         service = self.services[name]
@@ -260,11 +231,6 @@ class Layout:
     def locate(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return a task's requirements with the nodes of its storage."""
         return self._places.restrict(requirements)
-
-    def restrict(self, requirements: TaskRequirements) -> Collection[NodeId]:
-        """Return the nodes that a task's storage allows."""
-        nodes = self.locate(requirements).nodes
-        return self.nodes if nodes is None else nodes
 
     def read(self, task: Task) -> TaskRequirements | None:
         """Return the requirements of a stored task, without its rules."""
@@ -290,8 +256,14 @@ class Layout:
         )
 
 
-def may_change_affinity(view: View, old: Object | None, row: Service | Stack) -> bool:
-    """Return whether a write to a service or stack may change the effect of any affinity rule."""
+def may_change_affinity(view: View, old: Object | None, row: Object) -> bool:
+    """Return whether a write may change affinity rules, or places a task in a stack with rules."""
+    if type(row) is Task:
+        is_placed = row.status.state is TaskState.ASSIGNED
+        service = view.get(Service, row.service_id) if is_placed else None
+        return service is not None and view.uses_affinity(service.stack_id)
+    if not isinstance(row, Service | Stack):
+        return False
     stack_id = row.id if isinstance(row, Stack) else row.stack_id
     return view.uses_affinity(stack_id) or any(map(find_affinity_stack, (old, row)))
 

@@ -4,15 +4,14 @@ Services are placed one at a time and in any order, so each choice leaves the ot
 task goes, in this order of priority, to a node:
 
 1. that its followers need, because their storage or constraints allow no other,
-2. that is not being vacated for a rival,
-3. that is not suspected of being lost or isolated,
-4. on which its followers run without it,
-5. that a rival can do without,
-6. that has capacity for its followers,
-7. on which its revision is not failing,
-8. that meets the most preferred rules.
+2. that is not suspected of being lost or isolated,
+3. on which its followers run without it,
+4. that a rival can do without,
+5. that has capacity for its followers,
+6. on which its revision is not failing,
+7. that meets the most preferred rules.
 
-The usual spreading breaks ties. The first two are also reasons to move a running task.
+The usual spreading breaks ties.
 """
 
 from __future__ import annotations
@@ -21,13 +20,12 @@ import functools
 from collections.abc import Iterator
 
 from skep.domain.affinity import Link, list_reachable
-from skep.domain.base import NodeId, TaskId
+from skep.domain.base import NodeId
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import Resources
 from skep.manager.orchestration.scheduler.core.affinity import rules
 from skep.manager.orchestration.scheduler.core.affinity.layout import NO_SLOT, Layout, Nodes
 from skep.manager.orchestration.scheduler.core.filters import (
-    AFFINITY,
     accepts_tasks,
     first_failed_filter,
 )
@@ -37,8 +35,6 @@ from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequ
 
 # The number of a follower's tasks for which a node's capacity is tested.
 COPIES_LIMIT = 16
-# The number of a service's unschedulable tasks for which a node to vacate is searched.
-STARVED_LIMIT = 4
 
 
 class Ranking:
@@ -56,10 +52,11 @@ class Ranking:
     def rank(self, load: NodeLoad, requirements: TaskRequirements) -> tuple[int, ...]:
         """Return the sort key of a node that the task fits on."""
         node_id, task = load.node.id, requirements.task
+        unmet, is_deserting = self.measure_need(node_id)
         return (
-            *self.measure_need(node_id),
+            unmet,
             is_unreliable(load),
-            not self.has_lone_follower(node_id),
+            is_deserting,
             sum(weight for nodes, weight in self._scarce if node_id in nodes),
             self._count_left_out(load, requirements),
             node_penalty(load, task.service_id, task.revision),
@@ -67,16 +64,9 @@ class Ranking:
         )
 
     def measure_need(self, node_id: NodeId) -> tuple[int, int]:
-        """Return the part of a node's rank that other services cannot run without."""
-        return -sum(node_id in nodes for nodes in self._demands), node_id in self.vacated
-
-    def list_more_needed(self, node_id: NodeId) -> set[NodeId]:
-        """Return the nodes for which `measure_need` is better than for this one."""
-        is_vacated = node_id in self.vacated
-        if not is_vacated and all(node_id in nodes for nodes in self._demands if nodes):
-            return set()
-        current = self.measure_need(node_id)
-        return {id_ for id_ in self._layout.nodes if self.measure_need(id_) < current}
+        """Return the parts of a node's rank that keep the task with its followers."""
+        unmet = sum(node_id not in nodes for nodes in self._demands)
+        return unmet, not self._has_lone_follower(node_id)
 
     # ------------------------------------------------------------------------------- followers
 
@@ -112,16 +102,15 @@ class Ranking:
         layout = self._layout
         nodes &= layout.list_eligible(follower)
         for link in self._graph.rival_links(follower):
-            tasks = layout.footprint(link.other(follower)).staying.values()
             if link.source != link.target and link.other(follower) != self._name:
-                nodes -= {task.node_id for task in tasks if not layout.is_movable(task)}
+                nodes -= layout.footprint(link.other(follower)).list_hosts()
         for other in self._graph.targets_of(follower):
             if other not in (target, self._name):
                 nodes &= layout.list_eligible(other)
                 nodes = nodes & layout.footprint(other).list_hosts() or nodes
         return nodes
 
-    def has_lone_follower(self, node_id: NodeId) -> bool:
+    def _has_lone_follower(self, node_id: NodeId) -> bool:
         """Return whether a follower stays on a node that has no other slot of the service."""
         followers = map(self._layout.footprint, self._graph.followers_of(self._name))
         return node_id not in self._hosts and any(f.is_host(node_id) for f in followers)
@@ -164,12 +153,6 @@ class Ranking:
     def _rivals(self) -> list[str]:
         others = (link.other(self._name) for link in self._graph.rival_links(self._name))
         return [name for name in dict.fromkeys(others) if name != self._name]
-
-    @functools.cached_property
-    def vacated(self) -> frozenset[NodeId | None]:
-        """The nodes that are being cleared for the unschedulable tasks of rivals."""
-        names = list_opponents(self._layout, self._name)
-        return frozenset(find_node_to_vacate(self._layout, name) for name in names)
 
     @functools.cached_property
     def _scarce(self) -> list[tuple[Nodes, int]]:
@@ -232,109 +215,3 @@ def _count_needed_nodes(layout: Layout, name: str, slots: int) -> int:
     if any(link.source == link.target for link in layout.graph.rival_links(name)):
         return slots
     return -(-slots // (layout.services[name].spec.task.placement.max_replicas_per_node or slots))
-
-
-def list_opponents(layout: Layout, name: str) -> list[str]:
-    """Return a service's rivals and their followers, none of which can run on its nodes."""
-    rivals = (link.other(name) for link in layout.graph.rival_links(name))
-    return list_reachable((rival for rival in rivals if rival != name), layout.graph.followers_of)
-
-
-def find_node_to_vacate(layout: Layout, name: str) -> NodeId | None:
-    """Return the node that rivals should leave for an unschedulable task of a service, if any.
-
-    It is the one that is easiest to clear, so the choice holds while they are leaving.
-    """
-    if name not in layout.vacated:
-        layout.vacated[name] = _choose_node_to_vacate(layout, name)
-    return layout.vacated[name]
-
-
-def _choose_node_to_vacate(layout: Layout, name: str) -> NodeId | None:
-    waiting = layout.footprint(name).unschedulable
-    starved = (t for t in waiting if t.status.cause and AFFINITY in dict(t.status.cause.details))
-    for task in sorted(starved, key=lambda task: (task.run_slot, task.id))[:STARVED_LIMIT]:
-        if task.owner_task_ids or (requirements := layout.read(task)) is None:
-            continue
-        candidates = [
-            (_measure_effort(layout, name, node_id, blockers), layout.nodes[node_id].name, node_id)
-            for node_id in layout.restrict(requirements)
-            if (blockers := list_obstacles(layout, requirements, node_id)) is not None
-        ]
-        if candidates:
-            return min(candidates)[-1]
-    return None
-
-
-def _measure_effort(
-    layout: Layout, name: str, node_id: NodeId, blockers: list[Task]
-) -> tuple[bool, bool, int]:
-    """Return how hard it is to clear a node for a service. Lower is easier."""
-    is_stuck = not all(_has_way_out(layout, blocker) for blocker in blockers)
-    has_targets = all(rules.is_hosted(layout, t, node_id) for t in layout.graph.targets_of(name))
-    return is_stuck, not has_targets, len(blockers)
-
-
-def _has_way_out(layout: Layout, task: Task) -> bool:
-    """Return whether a task has another node that no rival occupies."""
-    name = layout.vertices[task.service_id]
-    return any(
-        accepts_tasks(layout.nodes[node_id])
-        and rules.find_conflict(layout, name, task.run_slot, node_id) is None
-        for node_id in layout.list_eligible(name) - {task.node_id}
-    )
-
-
-def can_make_way(layout: Layout, requirements: TaskRequirements) -> bool:
-    """Return whether the rivals on some node could all move elsewhere, so that a task fits."""
-    for node_id in layout.restrict(requirements):
-        blockers = list_obstacles(layout, requirements, node_id)
-        if blockers and any(
-            _can_take(layout, id_, blockers) for id_ in layout.nodes if id_ != node_id
-        ):
-            return True
-    return False
-
-
-def _can_take(layout: Layout, node_id: NodeId, tasks: list[Task]) -> bool:
-    """Return whether these tasks could all move to a node."""
-    load = layout.count_load(node_id)
-    for task in tasks:
-        requirements = layout.read(task)
-        if requirements is None or node_id not in layout.restrict(requirements):
-            return False
-        if first_failed_filter(load, requirements) or rules.find_violation(
-            layout, load, requirements
-        ):
-            return False
-        load.add(requirements)
-    return True
-
-
-def list_obstacles(
-    layout: Layout, requirements: TaskRequirements, node_id: NodeId
-) -> list[Task] | None:
-    """Return the desired tasks that must move for a task to fit on a node, or None if it cannot."""
-    task = requirements.task
-    name, slot = layout.vertices[task.service_id], layout.slot_of(task)
-    if rules.find_unreachable(layout, name, node_id) is not None:
-        return None
-    blockers: dict[TaskId, Task] = {}
-    # The task's targets can join it only once their rivals have left too.
-    for member in list_reachable((name,), layout.graph.targets_of):
-        for link in layout.graph.rival_links(member):
-            tasks = list(rules.list_blockers(layout, link, member, slot, node_id))
-            if link.source == link.target:
-                if tasks and member == name:
-                    return None
-            elif rules.is_claimed(layout, link.other(member), node_id):
-                return None
-            else:
-                blockers.update((blocker.id, blocker) for blocker in tasks)
-    desired = [blocker for blocker in blockers.values() if blocker.is_wanted]
-    if not all(map(layout.is_movable, desired)):
-        return None
-    own = layout.footprint(name).present.get(node_id, {}).values()
-    replaced = (*blockers.values(), *(t for t in own if NO_SLOT != slot == layout.slot_of(t)))
-    is_fit = first_failed_filter(layout.count_load(node_id, replaced), requirements) is None
-    return desired if is_fit else None

@@ -26,10 +26,12 @@ def find_violation(layout: Layout, load: NodeLoad, requirements: TaskRequirement
     """Return a rule that keeps a new task off a node, or None if there is none."""
     task, node_id = requirements.task, load.node.id
     name, slot = layout.vertices[task.service_id], layout.slot_of(task)
+    if is_tied_to_data(requirements):
+        return None
     if (link := find_conflict(layout, name, slot, node_id)) is not None:
         return link
     if task.role is TaskRole.TRIAL:
-        # The targets follow once the volume has moved.
+        # The volume move takes the targets along.
         return None
     if layout.is_global(name) and slot != NO_SLOT:
         return find_missing_for_global(layout, name, node_id)
@@ -37,6 +39,11 @@ def find_violation(layout: Layout, load: NodeLoad, requirements: TaskRequirement
     if link is not None or layout.footprint(name).last_nodes.get(slot) == node_id:
         return link
     return _find_without_capacity(layout, load, requirements, preceded) if preceded else None
+
+
+def is_tied_to_data(requirements: TaskRequirements) -> bool:
+    """Return whether local data leaves a task only one node, in which case no rule applies."""
+    return any(len(nodes) == 1 for nodes in requirements.data_nodes)
 
 
 def find_conflict(layout: Layout, name: str, slot: RunSlot, node_id: NodeId) -> Link | None:
@@ -104,10 +111,6 @@ def _may_precede(layout: Layout, link: Link, slot: RunSlot, node_id: NodeId) -> 
     if footprint.staying and link.source not in list_reachable((target,), graph.targets_of):
         return False
     unplaced = layout.count_unplaced(target)
-    if footprint.staying and _is_needed_by_outsider(layout, link, node_id):
-        # The target's tasks follow from the nodes that this slot leaves without the follower.
-        source = layout.footprint(link.source)
-        unplaced += sum(not source.is_host(host, slot) for host in footprint.list_hosts())
     if not unplaced or node_id not in eligible or find_conflict(layout, target, NO_SLOT, node_id):
         return False
     if layout.footprint(link.source).last_nodes.get(slot) == node_id:
@@ -122,18 +125,6 @@ def _may_precede(layout: Layout, link: Link, slot: RunSlot, node_id: NodeId) -> 
         if host in eligible and not footprint.is_host(host)
     }
     return node_id in promised or len(promised) < unplaced
-
-
-def _is_needed_by_outsider(layout: Layout, link: Link, node_id: NodeId) -> bool:
-    """Return whether a follower of a cycle could use this node, but none that the cycle has."""
-    graph, hosts = layout.graph, layout.footprint(link.target).list_hosts()
-    cycle = list_reachable((link.source,), graph.targets_of)
-    return any(
-        node_id in nodes and nodes.isdisjoint(hosts)
-        for name in list_reachable((link.source,), graph.followers_of)
-        if name not in cycle and not layout.is_global(name)
-        for nodes in layout.count_options(name)
-    )
 
 
 def _find_without_capacity(
@@ -165,30 +156,15 @@ def counting(load: NodeLoad, tasks: Iterable[TaskRequirements]) -> Iterator[None
             load.count(requirements, requirements.task, -1)
 
 
-def find_departed(layout: Layout, name: str, slot: RunSlot, node_id: NodeId) -> Link | None:
-    """Return a rule whose target has left a follower's node, and runs elsewhere."""
-    for link in layout.graph.target_links(name):
-        if has_left(layout, link.target, node_id) and not _may_precede(layout, link, slot, node_id):
-            return link
-    return None
-
-
 def has_left(layout: Layout, name: str, node_id: NodeId) -> bool:
     """Return whether a service has moved from a node. One that is stopped or failing has not."""
     footprint = layout.footprint(name)
-    if node_id in footprint.last_nodes.values() or footprint.list_desired(node_id):
-        return False
-    # A task that is being replaced counts too, or an update would cancel the followers' moves.
-    tasks = (task for on_node in footprint.present.values() for task in on_node.values())
-    return bool(footprint.staying) and any(
-        task.is_wanted and task.status.is_available and not task.steady_after_ns
-        for task in tasks
-        if layout.slot_of(task) in footprint.staying
-    )
+    is_there = node_id in footprint.last_nodes.values() or footprint.list_desired(node_id)
+    return bool(footprint.staying) and not is_there
 
 
 def find_missing_for_global(layout: Layout, name: str, node_id: NodeId) -> Link | None:
-    """Return a rule for which a global service must have no slot on a node."""
+    """Return a rule for which a global service gets no new task on a node."""
     has_slot = node_id in layout.footprint(name).last_nodes.values()
     for link in layout.graph.target_links(name):
         is_kept = has_slot and not has_left(layout, link.target, node_id)
