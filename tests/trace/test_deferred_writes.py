@@ -12,6 +12,7 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.control import StackServicesRequest
 from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import Quota, User
@@ -32,6 +33,7 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.releases import records
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import CRASHING, after, exists, run, shop, stack_update
 from tests.trace.support.stage import Stage, run_sync
@@ -107,10 +109,8 @@ def test_rejected_step_pauses_release(
 
 def test_update_without_author_gets_deployer_permissions(stage: Stage) -> None:
     deploy(stage, ROOT, gated(mounts=(HOST,)))
-    stack = stage.stack()
-    stage.store.commit(
-        lambda tx: tx.update(replace(stack, update=replace(stack_update(stage), author="")))
-    )
+    [release] = stage.store.tables.all(Release)
+    stage.store.commit(lambda tx: records.save(tx, records.with_status(release, author="")))
     run(stage)
     assert (stack_update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
 
@@ -139,14 +139,19 @@ def test_rollback_restores_previous_spec_after_author_is_removed(stage: Stage) -
 
 
 @pytest.mark.parametrize("user", [ANNA, ROOT])
-def test_rollback_denies_privileges_to_spec_that_never_ran(stage: Stage, user: User) -> None:
+def test_rollback_restores_the_spec_that_ran_and_not_the_listed_one(
+    stage: Stage, user: User
+) -> None:
     deploy(stage, ANNA, shop(app("old", ports=PORTS)))
     run(stage)
     plant(stage, app("old", mounts=(HOST,), ports=PORTS))
     _replace_with_bad_release(stage, user)
     run(stage, FAILED_S)
-    assert (stack_update(stage).state, exists(stage, "old")) == (UpdateState.ROLLBACK_PAUSED, False)
-    assert "only admins" in stack_update(stage).message
+    assert (stack_update(stage).state, exists(stage, "old")) == (
+        UpdateState.ROLLBACK_COMPLETED,
+        True,
+    )
+    assert not stage.service("old").spec.task.run.mounts
 
 
 def test_admin_rollback_denies_privileges_to_unchecked_job(stage: Stage) -> None:

@@ -28,7 +28,7 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.scaling import apply_decision
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.releases import progress, records
 from tests.trace.support.group_stacks import ADMIN, app, counts, deploy, member, vpn
 from tests.trace.support.stacks import DATA, shop
 from tests.trace.support.stage import Stage
@@ -49,7 +49,8 @@ def start(*specs: ServiceSpec, user: User = ROOT, **changes: Any) -> Stage:
 def complete(stage: Stage) -> None:
     def write(tx: Transaction) -> None:
         act_for(tx, "admin root")
-        stack_updates.complete(tx, stage.stack())
+        for release in records.list_open(tx, stage.stack().id):
+            progress.commit(tx, stage.stack(), release)
 
     stage.store.commit(write)
 

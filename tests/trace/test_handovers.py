@@ -443,7 +443,8 @@ def test_a_restart_of_dependents_does_not_end_a_paused_handover(stage: Stage) ->
     assert stack_update(stage).state is UpdateState.PAUSED
     stage.update(app("b", 2))
     run(stage)
-    assert (stack_update(stage).state, client.seen["80/tcp"]) == (UpdateState.COMPLETED, ["web"])
+    assert stage.service("a").spec.task.force_update == 1
+    assert (stack_update(stage).state, client.seen["80/tcp"]) == (UpdateState.PAUSED, ["web"])
 
 
 def test_a_rollback_after_the_release_recreates_the_old_service_first(stage: Stage) -> None:
@@ -747,13 +748,13 @@ def test_a_split_whose_database_crashes_is_repaired_by_the_next_deploy(stage: St
     assert client.seen["80/tcp"][-1] == "site"
 
 
-def test_a_partial_rollback_keeps_the_successor_that_has_the_port(stage: Stage) -> None:
+def test_a_failure_after_a_split_keeps_the_successor_that_has_the_port(stage: Stage) -> None:
     client = start(stage, ["80/tcp"], app("web", ports=(HTTP,), mounts=(DATA,)))
     split(stage, 1, app("other", UNPULLABLE))
     run(stage, 10)
     stage.advance(400)
-    finish(stage, UpdateState.ROLLBACK_COMPLETED, 6)
-    assert (client.seen["80/tcp"][-1], exists(stage, "other")) == ("site", False)
+    run(stage, 6)
+    assert (stack_update(stage).state, client.seen["80/tcp"][-1]) == (UpdateState.PAUSED, "site")
 
 
 def test_a_split_is_paused_if_a_rollback_would_leave_nobody_with_the_port(stage: Stage) -> None:
@@ -784,8 +785,9 @@ def test_a_rollback_knows_of_a_superseded_rename_with_storage(stage: Stage) -> N
         deploy(stage, app("postgres", mounts=(DATA,)), app("other", version))
         run(stage, 6, stalled=("other",))
     stage.advance(400)
-    finish(stage, UpdateState.ROLLBACK_COMPLETED, 10)
-    assert [item.name for item in stage.stack().spec.services] == ["postgres"]
+    run(stage, 10)
+    assert "postgres has taken over the storage of db" in stack_update(stage).message
+    assert (exists(stage, "db"), exists(stage, "postgres")) == (False, True)
 
 
 @pytest.mark.parametrize("is_route", [False, True], ids=["port", "route"])

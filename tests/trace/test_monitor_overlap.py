@@ -203,14 +203,11 @@ def test_an_optional_dependency_does_not_overlap(stage: Stage) -> None:
     assert list_waiting(stage) == ["web"]
 
 
-def test_a_later_deploy_waits_because_it_would_not_be_undone(stage: Stage) -> None:
+def test_a_later_deploy_does_not_wait_for_the_monitor_period_of_another(stage: Stage) -> None:
     deploy_first(stage, chain(1))
     api, web, proxy = build("api", 2, {}), build("web", 1, {}), build("proxy", 1, {})
     deploy(stage, replace(chain(1), services=(api, web, proxy)))
     deploy(stage, chain(2))
-    pass_time(stage, 4)
-    assert list_releases(stage) == [{"2"}, {"1"}, {"1"}]
-    pass_time(stage, 1)
     assert list_releases(stage) == [{"2"}] * 3
 
 
@@ -294,10 +291,9 @@ def test_a_failed_dependent_waits_for_a_dependency_that_is_down(stage: Stage) ->
     deploy(stage, chain(2))
     web, api = stage.task("web.1"), stage.task("api.1")
     stage.report(web, TaskState.FAILED)
-    while stage.step("orchestrator"):
-        pass
+    while not stack_update(stage).failed:
+        assert stage.step("orchestrator")
     stage.report(api, TaskState.FAILED)
-    stage.step("stacks")
     run_without(stage, "api")
     assert stack_update(stage).failed == "web"
     assert list_releases(stage) == [set(), set(), {"2"}]

@@ -423,6 +423,14 @@ def test_configs_secrets_and_networks_of_retained_version_are_kept(running: Stag
     assert specified(running) == {"db": 2, "web": 1}
 
 
+def expect_pause(stage: Stage, obstacle: str) -> None:
+    """Check that the release has paused, and that only the failed service has been rolled back."""
+    assert stack_update(stage).state is UpdateState.PAUSED
+    assert f"not rolled back because {obstacle}" in stack_update(stage).message
+    assert stage.service("web").is_rolled_back
+    assert commands(stage, "web") == {"1"}
+
+
 def test_reversed_dependencies_do_not_form_a_cycle(stage: Stage) -> None:
     def needs(name: str, on: str) -> tuple[Dependency, ...]:
         return (after(name, on, Condition.STARTED), after("web", name, Condition.HEALTHY))
@@ -430,18 +438,17 @@ def test_reversed_dependencies_do_not_form_a_cycle(stage: Stage) -> None:
     deploy(stage, db(1), service("api"), service("web"), dependencies=needs("api", "db"))
     new = (db(2), service("api", 2), service("web", CRASHING))
     deploy(stage, *new, dependencies=needs("db", "api"))
-    assert specified(stage) == {"db": 2, "api": 1, "web": 1}
+    expect_pause(stage, "the stack would be invalid")
 
 
-def test_service_whose_port_was_taken_over_is_also_retained(stage: Stage) -> None:
+def test_port_is_not_taken_back_from_a_retained_service(stage: Stage) -> None:
     port = (Port(target=5432, published=5432),)
     needs = (after("web", "db", Condition.HEALTHY),)
     deploy(stage, db(1), service("proxy", ports=port), service("web"))
     deploy(
         stage, service("proxy", 2), db(2, ports=port), service("web", CRASHING), dependencies=needs
     )
-    assert specified(stage) == {"db": 2, "proxy": 2, "web": 1}
-    assert "db has taken over its published port" in partial(stage).message
+    expect_pause(stage, "db has taken over the traffic of proxy")
 
 
 @pytest.mark.parametrize("ports", [(), (Port(target=5432, published=5432),)])
@@ -452,7 +459,7 @@ def test_renamed_database_is_not_restored_under_old_name(
     needs = (after("web", "postgres", Condition.HEALTHY),)
     new = (db(2, "postgres", ports=ports), service("web", CRASHING))
     deploy(stage, *new, dependencies=needs, prune=True)
-    assert specified(stage) == {"web": 1, "postgres": 2}
+    expect_pause(stage, "postgres has taken over the")
     assert commands(stage, "postgres") == {"2"}
     assert not exists(stage, "db")
     with pytest.raises(CallError, match="earlier version of db on data"):
@@ -468,7 +475,7 @@ def test_a_renamed_database_keeps_the_volume_of_its_image(stage: Stage) -> None:
     needs = (after("web", "postgres", Condition.HEALTHY),)
     new = (db(2, "postgres", mounts=()), service("web", CRASHING))
     deploy(stage, *new, dependencies=needs, prune=True)
-    assert specified(stage) == {"web": 1, "postgres": 2}
+    expect_pause(stage, "postgres has taken over the")
     assert stage.task("postgres.1").volumes == status.volumes
     assert not exists(stage, "db")
     with pytest.raises(CallError, match="earlier version of db on data"):
@@ -546,11 +553,11 @@ def test_plan_reports_rollback_behavior_of_each_service(mixed: Stage) -> None:
     assert flagged(shop(db(1), service("web")), "was_retained") == ["db"]
 
 
-def test_deploying_the_version_that_a_service_rolled_back_to_completes(stage: Stage) -> None:
+def test_keep_overrides_the_failure_action_of_a_service(stage: Stage) -> None:
     deploy(stage, service("web", update=OPT_IN))
     stage.deploy(shop(service("web", CRASHING, update=OPT_IN)), keep_on_failure=True)
     run(stage)
     assert stack_update(stage).state is UpdateState.PAUSED
-    assert stage.service("web").is_rolled_back
+    assert specified(stage) == {"web": CRASHING}
     deploy(stage, service("web", update=OPT_IN))
     assert stack_update(stage).state is UpdateState.COMPLETED

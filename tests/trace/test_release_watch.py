@@ -181,11 +181,17 @@ def test_watch_ends(stage: Stage, watch_ns: int | None) -> None:
     assert version(stage) == 2
 
 
-def test_next_release_ends_the_watch(stage: Stage) -> None:
-    release(stage, service("api"))
-    deploy(stage, service("web", 2), service("api", 2))
+@pytest.mark.parametrize("is_deploy", [False, True])
+def test_watch_drops_only_the_services_that_change_again(stage: Stage, is_deploy: bool) -> None:
+    for number in (1, 2):
+        deploy(stage, service("web", number), service("api", number))
+    if is_deploy:
+        deploy(stage, service("web", 2), service("api", 3))
+    else:
+        stage.update(service("api", 3))
+        run(stage)
     crash(stage)
-    assert (version(stage), version(stage, "api")) == (2, 2)
+    assert (version(stage), version(stage, "api")) == (1, 3)
 
 
 def test_service_update_ends_the_watch_but_a_restart_does_not(stage: Stage) -> None:
@@ -194,7 +200,7 @@ def test_service_update_ends_the_watch_but_a_restart_does_not(stage: Stage) -> N
     stage.update(replace(spec, task=replace(spec.task, force_update=1)))
     run(stage)
     assert stage.stack().active_watch is not None
-    stage.update(service("api", 2))
+    stage.update(service("web", 3))
     run(stage)
     assert stage.stack().active_watch is None
 

@@ -140,14 +140,14 @@ def test_canary_stays_undecided_across_a_hotfix() -> None:
     assert history(stage) == ["2 superseded: web: entrypoint", "3 current: api: entrypoint"]
 
 
-def test_version_is_not_rolled_back_with_a_later_setting() -> None:
+def test_share_of_a_canary_is_not_a_release_to_undo() -> None:
     specs = [stack(web(1)), stack(web(2)), stack(web(2, replace(MANUAL, share=50)))]
     stage = deployed(*specs)
     promote(stage)
     wait(stage)
     stage.deploy(specs[1], rollback=True, undo_from=3)
     wait(stage)
-    assert history(stage)[0] == "2 superseded: web: entrypoint"
+    assert history(stage)[0] == "2 rolled back: web: entrypoint"
 
 
 def test_rollout_that_was_overtaken_was_replaced() -> None:

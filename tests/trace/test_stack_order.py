@@ -217,7 +217,7 @@ def test_failed_service_rolls_back_other_services(stage: Stage, keep_on_failure:
             stage.run()
             stage.advance(10.0)
     assert stack_update(stage).failed == "worker"
-    assert commands(stage, "worker") == {"1"}
+    assert commands(stage, "worker") == (set() if keep_on_failure else {"1"})
     if keep_on_failure:
         assert stack_update(stage).state is UpdateState.PAUSED
         assert exists(stage, "new")

@@ -12,7 +12,6 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.service import StackSpec
-from skep.domain.undo import undo_latest
 from skep.errors import CallError
 from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.lifecycle import start_stack, take_down_stack
@@ -55,9 +54,7 @@ def up(stage: Stage, spec: StackSpec, **options: object) -> None:
 
 
 def undo(stage: Stage) -> None:
-    plan = undo_latest(revisions_of(stage.store.tables, stage.stack()))
-    assert plan is not None
-    up(stage, plan.base.spec, rollback=True, prune=True, undo_from=stage.stack().revision)
+    up(stage, stage.stack().spec, rollback=True, prune=True, undo_from=stage.stack().revision)
 
 
 def status(stage: Stage) -> StackView:

@@ -1,4 +1,4 @@
-"""Default rollbacks restore what was fully released, and keep the changes of later deploys."""
+"""Default rollbacks restore what was fully released, and leave other releases alone."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ from skep.client.wait import StackWaiter
 from skep.domain.base import replace
 from skep.domain.messages.control import (
     AbortServiceRequest,
+    DeployStackRequest,
     PromoteServiceRequest,
     UpdateServiceRequest,
 )
-from skep.domain.messages.files import CreateConfigRequest
+from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Config, Network, Service
+from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.states import TaskState
-from skep.domain.rows.updates import RevisionOutcome, UpdateState
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     DOCKER,
@@ -30,20 +31,20 @@ from skep.domain.spec.service import (
     ServiceSpec,
     UpdatePolicy,
 )
-from skep.domain.spec.storage import ConfigSpec, FileReference
 from skep.domain.stackstatus import evaluate
 from skep.errors import CallError
 from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.api.control.core.services import update_service
-from skep.manager.workloads.resources.core.files import create_config
-from skep.manager.workloads.resources.core.outcomes import list_service_history, list_stack_history
+from skep.manager.api.control.core.stacks import deploy_stack
+from skep.manager.workloads.resources.core.outcomes import list_stack_history
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     CRASHING,
     DATA,
+    TRIO,
     UNPULLABLE,
     after,
     commands,
@@ -61,6 +62,7 @@ from tests.trace.support.stacks import (
     stack_update,
 )
 from tests.trace.support.stage import Stage
+from tests.trace.support.users import call
 
 __all__ = ["stage"]
 
@@ -269,7 +271,7 @@ def test_rollback_removes_a_service_that_one_deploy_added_and_the_next_changed(
     run(stage, stalled=("web",))
     deploy(stage, web(CRASHING), service("extra", 2))
     assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert history(stage)[0].undoes == (3, 2)
+    assert outcomes(stage) == "superseded replaced rolled_back current"
     assert serving(stage, "web") == ["1"]
     assert not exists(stage, "extra")
 
@@ -289,23 +291,18 @@ def test_rollback_restores_a_service_that_one_deploy_adopted_and_the_next_change
     run(stage, stalled=("web",))
     deploy(stage, web(web_version), service("extra", version))
     assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert len(history(stage)[0].undoes) == 2
     assert serving(stage, "web", "extra") == ["1", "1"]
 
 
 def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stage) -> None:
     deploy(undecided, api(2), web(3))
-    deploy(undecided, api(2, labels=LABEL), web(CRASHING))
+    deploy(undecided, api(2), web(CRASHING))
     assert serving(undecided) == ["1+2", "3"]
-    assert undecided.service("api").spec.labels == ()
     assert stack_update(undecided).awaiting_promotion == ("api",)
-    assert (
-        "rolled back to revision 3 because web failed" in stack_update(undecided).rollback_message
-    )
     assert outcomes(undecided).startswith("superseded awaiting_promotion")
     tables = undecided.store.tables
     view = evaluate(undecided.stack(), [service_view(tables, row) for row in tables.all(Service)])
-    with pytest.raises(RolledBack, match="web failed"):
+    with pytest.raises(RolledBack, match="rolled back to revision 3 because web failed"):
         StackWaiter(0.0, revision=4).is_done(view, 0.0)
     assert StackWaiter(0.0).is_done(view, 0.0)
     promote(undecided)
@@ -324,23 +321,42 @@ def test_canaries_of_different_deploys_are_decided_separately(stage: Stage) -> N
     assert serving(stage) == ["1+2", "1"]
 
 
-def test_hotfix_that_waits_for_a_canary_is_released_after_the_abort(stage: Stage) -> None:
+def test_hotfix_does_not_wait_for_the_canary_of_its_dependency(stage: Stage) -> None:
     for first, second in ((1, 1), (2, 1), (2, 3)):
         deploy(stage, api(first), web(second), dependencies=NEEDS_API)
-    assert serving(stage) == ["1+2", "1"]
+    assert serving(stage) == ["1+2", "3"]
     abort(stage)
-    assert (serving(stage), stack_update(stage).state) == (["1", "3"], UpdateState.COMPLETED)
+    assert serving(stage) == ["1", "3"]
 
 
-def test_update_of_a_waiting_service_warns_that_it_will_be_overwritten(stage: Stage) -> None:
+@pytest.mark.parametrize("is_deploy", [False, True])
+@pytest.mark.parametrize(("decide", "expected"), [(promote, ["2", "3"]), (abort, ["1", "1"])])
+def test_hotfix_of_a_waiting_service_joins_its_release(
+    stage: Stage, is_deploy: bool, decide: Callable[[Stage], None], expected: list[str]
+) -> None:
     for version in (1, 2):
         deploy(stage, api(version), web(version), dependencies=NEEDS_API)
-    (note,) = stage.update(web(3)).notes
-    assert "revision 2 of stack shop has yet to update web, and will overwrite" in note
-    assert stage.update(api(2, labels=LABEL)).notes == ()
-    deploy(stage, api(2), web(3), dependencies=NEEDS_API)
-    promote(stage)
-    assert serving(stage) == ["2", "3"]
+    if is_deploy:
+        request = DeployStackRequest(
+            request_id="r", spec=shop(api(2), web(3), dependencies=NEEDS_API)
+        )
+        notes = call(stage, deploy_stack, request).spec_notes
+    else:
+        notes = stage.update(web(3)).notes
+    assert "revision 2 has not finished web" in notes[0]
+    run(stage)
+    decide(stage)
+    assert serving(stage) == expected
+
+
+def test_deploy_waits_for_the_pending_migration_of_another_release(stage: Stage) -> None:
+    deploy(stage, service("db"), job(), web(1), dependencies=TRIO)
+    for version in (1, 2):
+        stage.deploy(shop(service("db", 2), job(2), web(version), dependencies=TRIO))
+        run(stage, 10, stalled=["db"])
+    assert serving(stage, "web") == ["1"]
+    run(stage)
+    assert serving(stage, "db", "web") == ["2", "2"]
 
 
 def test_manual_rollback_of_a_hotfix_releases_nothing_that_waits(stage: Stage) -> None:
@@ -362,14 +378,14 @@ def test_watch_undoes_only_the_deploy_that_crashes(undecided: Stage) -> None:
 
 
 @pytest.mark.parametrize("is_deploy", [False, True])
-def test_abort_keeps_later_settings_of_the_same_service(undecided: Stage, is_deploy: bool) -> None:
-    later = api(2, labels=LABEL, replicas=2)
-    if is_deploy:
-        deploy(undecided, later, web(1))
-    else:
-        undecided.update(later)
+def test_abort_restores_the_whole_spec_but_keeps_scaling(undecided: Stage, is_deploy: bool) -> None:
+    for later in (api(2, labels=LABEL), api(2, labels=LABEL, replicas=2)):
+        if is_deploy:
+            deploy(undecided, later, web(1))
+        else:
+            undecided.update(later)
     abort(undecided)
-    assert undecided.service("api").spec == api(1, labels=LABEL, replicas=2)
+    assert undecided.service("api").spec == api(1, replicas=2)
 
 
 def test_abort_does_not_undo_a_deploy_that_adopted_the_canary(stage: Stage) -> None:
@@ -377,7 +393,9 @@ def test_abort_does_not_undo_a_deploy_that_adopted_the_canary(stage: Stage) -> N
     stage.update(api(2))
     deploy(stage, api(2), web(3))
     abort(stage)
-    assert specified(stage) == {"api": 1, "web": 3}
+    assert serving(stage) == ["1", "3"]
+    roll_back(stage)
+    assert serving(stage) == ["1", "1"]
 
 
 def test_abort_keeps_added_renamed_and_shared_objects(stage: Stage) -> None:
@@ -393,40 +411,28 @@ def test_abort_keeps_added_renamed_and_shared_objects(stage: Stage) -> None:
     )
     site = service("site", ports=ports, networks=back, **CONTAINER)
     deploy(stage, api(2, networks=back), site, service("job"), networks=networks, prune=True)
-    assert exists(stage, "web")
+    assert not exists(stage, "web")
     abort(stage)
     assert specified(stage) == {"api": 1, "site": 1}
-    assert not exists(stage, "web")
     assert not exists(stage, "job")
     assert stage.store.tables.named(Network, "back") is not None
-    assert stack_update(stage).state is UpdateState.COMPLETED
 
 
-def test_history_shows_that_an_abort_has_kept_a_later_release(stage: Stage) -> None:
-    deploy(stage, api(1), web(1))
-    deploy(stage, api(2), web(1, labels=LABEL))
-    stage.update(web(2, labels=LABEL))
-    run(stage)
-    abort(stage)
-    assert serving(stage) == ["1", "2"]
-    rollback, kept, *_ = list_service_history(stage.store.tables, stage.service("web"))
-    assert (rollback.spec.labels, rollback.note) == ((), "automatic rollback of an earlier change")
-    assert (kept.number, kept.outcome) == (3, RevisionOutcome.SUPERSEDED)
-
-
-def test_rollback_keeps_a_later_service_update(stage: Stage) -> None:
+def test_rollback_undoes_a_service_update_but_not_a_restart(stage: Stage) -> None:
     for version in (1, 2):
         deploy(stage, service("api", version), web(version))
-    stage.update(web(3))
-    stage.update(service("api", 2, labels=LABEL))
-    run(stage)
+    for spec in (web(2, env=LABEL), with_value(service("api", 2), "task.force_update", 1)):
+        stage.update(spec)
+        run(stage)
+    task = stage.task("api.1")
     roll_back(stage)
-    assert (serving(stage), stack_update(stage).kept) == (["1", "3"], ("api", "web"))
-    assert stage.service("api").spec.labels == LABEL
+    assert (stage.service("web").spec, stage.task("api.1")) == (web(2), task)
+    roll_back(stage)
+    assert serving(stage) == ["1", "1"]
 
 
 @pytest.mark.parametrize("is_automatic", [False, True])
-def test_undoing_a_hotfix_restores_nothing_of_an_aborted_deploy(
+def test_a_hotfix_commits_the_finished_version_that_it_replaces(
     stage: Stage, is_automatic: bool
 ) -> None:
     for version in (1, 2):
@@ -437,7 +443,9 @@ def test_undoing_a_hotfix_restores_nothing_of_an_aborted_deploy(
         abort(stage, "web")
     else:
         roll_back(stage)
-    assert (serving(stage), history(stage)[0].note.endswith("to 1")) == (["1", "1"], True)
+    assert serving(stage) == ["1", "2"]
+    roll_back(stage)
+    assert serving(stage) == ["1", "1"]
 
 
 @pytest.mark.parametrize("partial", [False, True])
@@ -455,66 +463,7 @@ def test_hotfix_leaves_a_pending_rename_to_its_deploy(stage: Stage, partial: boo
     assert [(row.removed, row.skipped) for row in history(stage)[:2]] == [((), ()), (("old",), ())]
 
 
-def test_abort_of_an_adopted_canary_names_the_revision_that_it_restores(stage: Stage) -> None:
-    deploy(stage, api(1), web(1))
-    stage.update(api(2))
-    deploy(stage, api(2), web(3))
-    abort(stage)
-    assert history(stage)[0].note == "automatic rollback to 1, keeping the later changes to web"
-    roll_back(stage)
-    assert serving(stage) == ["1", "1"]
-
-
-# Changes that cannot be separated
-
-
-def with_config(stage: Stage, spec: ServiceSpec, content: bytes) -> ServiceSpec:
-    config = ConfigSpec(name="settings", data=content)
-    request = CreateConfigRequest(request_id="r", spec=config, stack="shop", versioned=True)
-    row: Config = stage.store.commit(
-        lambda tx: create_config(tx, request, stage.env.ids.new_id)
-    ).config
-    files = (FileReference(name=row.name, target="/settings"),)
-    run_spec = replace(spec.task.run, configs=files, image="app")
-    return replace(spec, task=replace(spec.task, run=run_spec, engine=DOCKER))
-
-
-def test_abort_stops_if_a_hotfix_builds_on_a_shared_config(stage: Stage) -> None:
-    for version, content in ((1, b"old"), (1, b"new"), (3, b"new")):
-        deploy(stage, *(with_config(stage, spec, content) for spec in (api(1), web(version))))
-    hotfix = stage.service("web").spec
-    abort(stage)
-    assert (stage.service("api").canary, stage.service("web").spec) == (None, hotfix)
-    assert stack_update(stage).state is UpdateState.PAUSED
-    assert "web has been changed again" in stack_update(stage).message
-    assert str(stack_update(stage).message).endswith("skep rollback -p shop --to 1")
-    roll_back(stage, to=1)
-    assert (serving(stage), stack_update(stage).state) == (["1", "1"], UpdateState.COMPLETED)
-
-
-def test_abort_stops_if_the_canary_shares_a_released_hotfix(stage: Stage) -> None:
-    for version, content in ((1, b"old"), (2, b"old"), (2, b"new")):
-        deploy(stage, *(with_config(stage, spec, content) for spec in (api(version), web(1))))
-    hotfix = stage.service("web").spec
-    abort(stage)
-    assert (serving(stage), stage.service("web").spec) == (["1", "1"], hotfix)
-    assert (
-        "revision 2 cannot be undone without undoing a later change" in stack_update(stage).message
-    )
-
-
-def test_abort_only_withdraws_a_canary_that_a_later_setting_depends_on(stage: Stage) -> None:
-    stage.create_network(NetworkSpec(name="back"))
-    stage.create(api(1))
-    for aliases in ((), ("backend",)):
-        run(stage)
-        stage.update(api(2, networks=(NetworkUse(network="back", aliases=aliases),)))
-    abort(stage)
-    status = stage.service("api").update
-    assert status is not None
-    assert (serving(stage, "api"), status.state) == (["1"], UpdateState.PAUSED)
-    assert "skep service rollback api --to 1" in status.message
-    assert stage.roll_back("api", 1).spec == api(1)
+# Conflicts between releases
 
 
 def test_abort_stops_if_a_later_service_needs_an_added_one(undecided: Stage) -> None:
@@ -526,23 +475,12 @@ def test_abort_stops_if_a_later_service_needs_an_added_one(undecided: Stage) -> 
     assert "web depends on cache" in stack_update(undecided).message
 
 
-@pytest.mark.parametrize(
-    ("later", "error"),
-    [(web(2, env=LABEL), "web has been changed again"), (web(3), "service rollback web")],
-)
-def test_rollback_is_rejected_if_it_would_undo_a_service_update(
-    stage: Stage, later: ServiceSpec, error: str
-) -> None:
-    for version in (1, 2):
-        deploy(stage, web(version))
-    stage.update(later)
-    run(stage)
-    with pytest.raises(CallError, match=error):
-        roll_back(stage)
-    stage.roll_back("web")
-    run(stage)
-    roll_back(stage)
-    assert stage.service("web").spec == web(1)
+def test_rollback_undoes_a_promotion_that_followed_a_hotfix(undecided: Stage) -> None:
+    deploy(undecided, api(2), web(3))
+    promote(undecided)
+    for expected in (["1", "3"], ["1", "1"]):
+        roll_back(undecided)
+        assert serving(undecided) == expected
 
 
 def test_abort_does_not_restore_a_writer_whose_storage_a_later_service_has(stage: Stage) -> None:
@@ -551,7 +489,7 @@ def test_abort_does_not_restore_a_writer_whose_storage_a_later_service_has(stage
     deploy(stage, api(2), db(1, mounts=()), db(1, "postgres"))
     abort(stage)
     assert not stage.service("db").spec.task.run.mounts
-    assert "db and postgres would write to the same storage" in stack_update(stage).message
+    assert "postgres has taken over the storage of db" in stack_update(stage).message
 
 
 def start_rollback(stage: Stage, stalled: str, **target: int) -> None:
@@ -615,12 +553,13 @@ def test_failed_deploy_keeps_an_adopted_service_whose_removal_was_rolled_back(st
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_failed_deploy_does_not_prune_for_an_undecided_one(stage: Stage, version: int) -> None:
+def test_declaring_a_service_again_replaces_the_release_that_prunes_it(
+    stage: Stage, version: int
+) -> None:
     deploy(stage, api(1), web(1), service("worker", 1))
     deploy(stage, api(2), web(1), prune=True)
     deploy(stage, api(2), web(CRASHING), service("worker", version))
     assert serving(stage, "worker") == ["1"]
-    abort(stage)
     assert specified(stage) == {"api": 1, "web": 1, "worker": 1}
 
 
@@ -648,9 +587,7 @@ def test_deploy_without_prune_cannot_keep_a_withdrawn_successor_on_the_port(stag
         stage.deploy(shop(*specs), prune=True, keep_on_failure=True)
         run(stage, 10, stalled=["new"])
     assert stack_update(stage).state is UpdateState.PAUSED
-    with pytest.raises(CallError, match="already published by service 'new'"):
-        deploy(stage, old, web(2))
-    deploy(stage, old, web(2), prune=True)
+    deploy(stage, old, web(2))
     assert not exists(stage, "new")
 
 
@@ -705,11 +642,10 @@ def test_rollback_is_rejected_after_another_deploy(undecided: Stage) -> None:
         undecided.deploy(undecided.stack().spec, rollback=True, undo_from=1)
 
 
-def test_protection_of_storage_takes_precedence(stage: Stage) -> None:
+def test_abort_leaves_a_database_to_its_later_release(stage: Stage) -> None:
     deploy(stage, api(1), db(1), web(1))
     deploy(stage, api(2), db(2), web(1))
     deploy(stage, api(2), db(2, env=LABEL), web(3))
     abort(stage)
     assert specified(stage) == {"api": 1, "db": 2, "web": 3}
     assert stage.service("db").spec.task.run.env == LABEL
-    assert outcomes(stage).startswith("superseded partially_rolled_back")
