@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
-from skep.domain.rows.listening import Listening
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Rejected
@@ -162,9 +161,9 @@ class SimulatedEngine:
 
     async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
         """Report that the task listens, which never changes."""
-        if watch.known is Listening.YES:
+        if watch.open_ports is not None:
             await asyncio.Future()
-        return PortState(ports=watch.ports, is_listening=True)
+        return PortState(ports=watch.ports, open_ports=watch.ports or (80,))
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         """Report the task as healthy."""

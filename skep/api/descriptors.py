@@ -32,6 +32,7 @@ PACKAGE = "skep.v1"
 
 REMOVED: Mapping[str, tuple[int, ...]] = {
     "CheckBusyResponse": (2,),
+    "ListenRecord": (3,),
     "RecoveryPlan": (1, 5, 6, 7),
     "Service": (25,),
     "Shipment": (9,),

@@ -1,8 +1,8 @@
-"""The readiness of tasks that have no check: such a task is ready when it listens on a port.
+"""The readiness of tasks that have no check: such a task is ready when it listens on its ports.
 
 Workers apply the rule (`skep.worker.core.listening`), and report its result like that of a check.
-No other component waits for a port. The leader records which revisions listen, and tells workers
-how long to wait (`skep.manager.orchestration.services.listening`).
+No other component waits for a port. The leader records the open ports of each revision, and tells
+workers what to wait for (`skep.manager.orchestration.services.listening`).
 
 In a shared network namespace, each member without a check watches the owner's ports. The server may
 be another member, which starts only after the owner is healthy, so the result delays only traffic.
@@ -16,13 +16,11 @@ from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import ExposedPort, Port, Protocol, ServiceSpec
 
-# Most servers listen sooner than this, and are never reported as not ready.
-REPORT_AFTER_S = 2.0
 _PORTS_SHOWN = 3
 
 
 def find_awaited_ports(spec: ServiceSpec) -> tuple[int, ...] | None:
-    """Return the TCP ports, any of which makes a task ready, or None if the rule does not apply.
+    """Return the TCP ports on which a task may listen, or None if the rule does not apply.
 
     An empty result stands for every port, because a connection to any port wakes a service. The
     image's EXPOSE does not count, because workers and web servers often share an image. A health
@@ -40,6 +38,11 @@ def list_declared_ports(spec: ServiceSpec) -> tuple[int, ...]:
     ports = {port.target for port in declared if port.protocol is Protocol.TCP}
     ports.update(routing_of(spec).ports)
     return tuple(sorted(ports))
+
+
+def is_any_open(ports: Sequence[int], open_ports: Sequence[int]) -> bool:
+    """Return whether one of `ports` is open. If there are none, any open port counts."""
+    return not set(open_ports).isdisjoint(ports or open_ports)
 
 
 def describe_ports(ports: Sequence[int], unreachable_address: str = "") -> str:

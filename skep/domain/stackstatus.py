@@ -67,7 +67,8 @@ def evaluate(stack: Stack, services: Sequence[ServiceView]) -> StackView:
     elif verdict is not StackVerdict.SUCCEEDED:
         status = StackStatus.ROLLED_BACK
     else:
-        status = StackStatus.DEGRADED if warnings else StackStatus.CONVERGED
+        is_degraded = warnings or any(view.is_degraded for view in services)
+        status = StackStatus.DEGRADED if is_degraded else StackStatus.CONVERGED
     return StackView(
         stack=stack,
         services=tuple(services),

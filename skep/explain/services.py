@@ -254,9 +254,7 @@ def _summary(inputs: DiagnosisInput, *, is_healthy: bool) -> str:
                 return f"{text}, {rollback}; converged"
         return f"{text}; converged"
     if view.is_converged:
-        is_failing = failing_requests.is_failing(service)
-        problem = "but requests are failing" if is_failing else "with warnings"
-        return f"{text}; converged, {problem}"
+        return f"{text}; {'degraded' if view.is_degraded else 'converged, with warnings'}"
     if view.phase is Phase.UPDATING:
         return f"{text}; {'awaiting promotion' if view.is_awaiting_promotion else 'updating'}"
     return f"{text}; not converged"

@@ -21,7 +21,7 @@ from skep.domain.spec.service import RestartCondition, UpdateOrder
 from skep.domain.storage import has_writable_storage
 from skep.domain.system_memory import DEFAULT_SYSTEM_MEMORY_BYTES, SYSTEM_MEMORY_LABEL
 from skep.domain.tasktext import Text
-from skep.explain import drains, instances, memory, remedies
+from skep.explain import drains, instances, listening, memory, remedies
 from skep.explain.advice import (
     Advice,
     command,
@@ -245,10 +245,14 @@ def _diagnose_unready(
     """Diagnose a task that fails its readiness check, or has no check and does not listen."""
     output = task.status.message
     has_check = task.status.listening is Listening.UNKNOWN
-    subject = "what its readiness check depends on" if has_check else "the service's ports"
+    advice = (
+        "check what its readiness check depends on, and"
+        if has_check
+        else f"{listening.ADVICE}; see"
+    )
     return (
         f"{_name_task(task, nodes)} {what} ({output}); it keeps running but receives no traffic",
-        f"check {subject}, and the logs: " + logs_command(service.name),
+        f"{advice} the logs: " + logs_command(service.name),
     )
 
 

@@ -136,7 +136,7 @@ def _counts(stack_view: StackView) -> str:
     names = {view.service.name for view in stack_view.services}
     # Include services that have not been created yet.
     total = len(names.union(spec.name for spec in stack_view.stack.spec.services))
-    converged = sum(map(is_settled, stack_view.services))
+    converged = sum(is_settled(view) and not view.is_degraded for view in stack_view.services)
     return f"{converged} of {total} services converged" if total else "no services"
 
 

@@ -66,6 +66,11 @@ def status_line(view: StackView) -> tuple[str, str]:
         severity = "bad"
     elif failing and severity == "good":
         severity = "busy"
+    silent = [
+        item.service.name for item in view.services if item.not_listening and item.is_converged
+    ]
+    if silent:
+        status += f"; not listening: {join_names(silent)}"
     return severity, f"{status}; {failing}" if failing else status
 
 
@@ -79,23 +84,23 @@ def _describe_status(view: StackView) -> tuple[str, str]:
     if view.awaiting_promotion:
         return "busy", f"Awaiting promotion: {join_names(view.awaiting_promotion)}"
     severity, title = _STATUSES[view.status]
+    if view.status is StackStatus.ROLLED_BACK and any(item.is_degraded for item in view.services):
+        title = "Degraded, rolled back"
     update = view.stack.update
     continuous = [item.service for item in view.services if item.service.spec.is_continuous]
     stopped = [service.name for service in continuous if service.is_stopped]
-    if stopped and view.status in (StackStatus.CONVERGED, StackStatus.DEGRADED):
+    is_steady = view.status in (StackStatus.CONVERGED, StackStatus.DEGRADED)
+    if stopped and is_steady:
         status = with_reason(title, "; ".join(warning_lines(view)))
         is_all = len(stopped) == len(continuous)
         return (
             ("", "Stopped") if is_all else (severity, f"{status}; stopped: {join_names(stopped)}")
         )
     sleeping = [service.name for service in continuous if service.is_sleeping]
-    if sleeping and view.status is StackStatus.CONVERGED:
+    if sleeping and is_steady and not view.warnings:
         title += f"; sleeping: {join_names(sleeping)}"
         if blocked := [service.name for service in continuous if find_wake_blocker(service)]:
             return "bad", f"Cannot wake: {join_names(blocked)}"
-    silent = [item.service.name for item in view.services if item.not_listening]
-    if silent and view.status is StackStatus.CONVERGED:
-        return "busy", f"{title}; not listening: {join_names(silent)}"
     match view.status:
         case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING | StackStatus.DOWN:
             return severity, title
@@ -108,7 +113,7 @@ def _describe_status(view: StackView) -> tuple[str, str]:
                 title, _cause_text(view)
             )
         case StackStatus.ROLLED_BACK if update is not None and is_automatic_rollback(update):
-            title = title if update.partial is None else "Converged, partially rolled back"
+            title = title if update.partial is None else title.replace("rolled", "partially rolled")
             return severity, with_reason(title, failure(update))
         case StackStatus.ROLLED_BACK:
             names = [

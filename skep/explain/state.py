@@ -101,6 +101,7 @@ def describe_service(view: ServiceView) -> Description:
         title = "Degraded" if ProblemCode.DEGRADED in codes else title
     if view.service.is_sleeping and view.phase in _ASLEEP and not view.problems:
         severity, title = _ASLEEP[view.phase]
+    title = title.replace("Converged", "Degraded") if view.is_degraded else title
     warnings = tuple(
         filter(None, (*view.path_problems[:1], describe_unused_ports(view), describe_repeats(view)))
     )

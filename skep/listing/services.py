@@ -84,7 +84,7 @@ FIELDS: Fields[ServiceView] = (
     Field("phase", "", lambda view: view.phase.value),
     Field("running", "", lambda view: view.running),
     Field("desired", "", lambda view: view.desired),
-    Field("converged", "", lambda view: view.is_converged),
+    Field("converged", "", lambda view: view.is_converged and not view.is_degraded),
     Field("failed", "", lambda view: view.phase is Phase.GAVE_UP),
     Field("rolled_back", "", lambda view: view.service.is_rolled_back),
     Field("removing", "", lambda view: view.service.is_removing),

@@ -50,6 +50,8 @@ def _write_stack(release: str) -> str:
             "command": f"sh -c 'echo ready; exec sleep 9000' {MARK}-argument",
             "environment": {**environment, "RELEASE": release},
             "x-http": "bank.example.org",
+            # Without a check, it would have to listen on the routed port.
+            "healthcheck": {"test": "true", "start_period": "60s", "start_interval": "200ms"},
         },
         "db": with_volume("data", f"!= {LOST_NODE}"),
         "archive": with_volume("old", "== w1"),

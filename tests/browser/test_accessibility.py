@@ -48,7 +48,11 @@ DIALOGS = {
 }
 STACK = """
 services:
-  db: {command: sleep 9000, volumes: ["data:/data"], x-http: vault.example.org}
+  db:
+    command: sleep 9000
+    volumes: ["data:/data"]
+    x-http: vault.example.org
+    healthcheck: {test: "true", start_period: 60s, start_interval: 200ms}
 volumes: {data: {}}
 """
 CHECK = """

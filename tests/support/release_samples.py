@@ -45,6 +45,7 @@ SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
 GONE = "a removed field"
 
 CHANGED: dict[str, str] = {
+    "ListenRecord.waived_slots": "A record without a listener implies a waived task.",
     "RecoveryPlan.service": "Only clients read plans, and their recovery methods are removed.",
     "Service.awaits_dependencies": "It was set only during a split, which is now rejected.",
     "Shipment.untracked_version": "Untracked files are no longer rolled back.",

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import pytest
 
 from tests.support.local_cluster import eventually
-from tests.traffic.routed import WAIT_S, Browser, Site, app, routed_cluster
+from tests.traffic.routed import WAIT_S, Browser, Site, app, deploy, routed_cluster
 
 PORT = 8191
 
@@ -55,11 +55,40 @@ def test_old_tasks_serve_until_their_successors_listen(site: Site) -> None:
     assert site.sdk.services.get("slow_web").service.is_rolled_back
 
 
+def test_route_must_lead_to_a_listener(site: Site) -> None:
+    good = unchecked(0, "6s", **{"x-http": {"host": "local.test", "port": 7000}})
+    del good["deploy"]["update_config"]["order"]
+    loopback = good | {"command": [*good["command"][:-2], "127.0.0.1", "7000"]}
+    deploy(site, "local", web=good)
+    eventually(lambda: all(Browser("local.test").get(at).pid for at in site.routers), WAIT_S)
+    statuses = Counter[int]()
+    with ThreadPoolExecutor() as pool:
+        run = pool.submit(site.deploy, "local", web=loopback)
+        while not wait([run], timeout=0.02).done:
+            statuses.update(Browser("local.test").get(at).status for at in site.routers)
+    result = run.result()
+    assert (result.returncode, statuses.keys()) == (6, {200}), (result.stderr, statuses)
+    assert "except on 127.0.0.1, which clients cannot reach" in result.stderr
+
+    # This change replaces no tasks.
+    result = site.deploy("local", web=good | {"x-http": {"host": "local.test", "port": 7001}})
+    assert result.returncode == 6, result.stderr
+    assert "not listening on routed port 7001" in result.stderr
+    eventually(lambda: all(Browser("local.test").get(at).pid for at in site.routers), WAIT_S)
+
+    result = site.deploy("first", web=good | {"x-http": {"host": "first.test", "port": 7001}})
+    assert result.returncode == 1, result.stderr
+    assert "not listening on port 7001" in result.stderr
+    site.cluster.skep("stack", "rm", "first", within_s=WAIT_S)
+
+
 def test_unused_port_is_reported_until_it_is_corrected(site: Site) -> None:
     result = site.deploy("typo", web=unchecked(0, "4s", expose=[7001]))
     assert result.returncode == 0, result.stderr
     assert "warning: typo_web: not listening on port 7001" in result.stderr
-    assert "Converged: not listening on port 7001" in site.cluster.skep("service", "ls")
+    assert "Degraded: not listening on port 7001" in site.cluster.skep("service", "ls")
+    assert "Degraded; not listening: typo_web" in site.cluster.skep("stack", "ls")
+    assert "converged" not in result.stderr
     tasks = {task.id for task in site.sdk.tasks.list(service="typo_web")}
     assert site.deploy("typo", web=unchecked(0, "4s")).returncode == 0
     eventually(lambda: not site.sdk.services.get("typo_web").not_listening, WAIT_S)

@@ -565,6 +565,7 @@ class TaskMachine:
             self._listen_since = since
             status = listening.begin(self.assignment.listen, replace(self.status, **process))
             self._apply_listening(at, status)
+            self._watch_ports(at)
             return
         self._change_status(replace(status, **process))
         self._schedule_check(at, Call.PROBE)
@@ -576,16 +577,14 @@ class TaskMachine:
         if self.status.state is TaskState.STARTING:
             self._transition(at, TaskState.RUNNING, why or reason.value, reason=reason)
 
-    def _apply_listening(self, at: EventTime, status: TaskStatus, *, watch: bool = True) -> None:
-        """Set the status of a task without a check, and keep watching its ports."""
+    def _apply_listening(self, at: EventTime, status: TaskStatus) -> None:
+        """Set the status of a task without a check, which may end its start."""
         is_delayed = listening.delays_start(self.assignment.listen, status)
         if status.state is TaskState.STARTING and not is_delayed:
             self.status = status
             self._become_running(at, TaskReason.STARTED)
         else:
             self._change_status(status)
-        if watch:
-            self._watch_ports(at)
 
     def _get_listen_age_s(self, at: EventTime) -> float | None:
         """Return how long the task has had to listen, or None if its listeners are irrelevant."""
@@ -593,36 +592,38 @@ class TaskMachine:
             return None
         return at.now - self._listen_since
 
-    def _watch_ports(self, at: EventTime) -> None:
+    def _watch_ports(self, at: EventTime, known: PortState | None = None) -> None:
         if self.assignment.listen and (age_s := self._get_listen_age_s(at)) is not None:
             self._calls.start(Call.WATCH_PORTS)
-            watch = listening.build_watch(self.assignment, self.status, age_s)
+            watch = listening.build_watch(self.assignment, self.status, age_s, known)
             self._effects.append(StartCall(Call.WATCH_PORTS, self.assignment, watch=watch))
 
     def _ports_changed(self, at: EventTime, state: PortState) -> None:
         policy, age_s = self.assignment.listen, self._get_listen_age_s(at)
-        if policy is None or age_s is None or not listening.is_response(policy, state):
+        if policy is None or age_s is None or state.ports != policy.ports:
             return
         status = listening.record_state(policy, self.status, state, age_s)
         if error := listening.find_failure(policy, status, state, age_s):
             self._request_stop(at, Stop(StopCause.UNABLE, error))
         else:
             self._apply_listening(at, status)
+            self._watch_ports(at, state)
 
     def _watch_failed(self, at: EventTime, failure: CallFailed) -> None:
         if self._get_listen_age_s(at) is None:
             return
         delay_s = self._calls.record_failure(failure.call, is_retryable=failure.is_retryable)
         if delay_s is None:
-            self._apply_listening(at, listening.forget(self.status), watch=False)
+            self._apply_listening(at, listening.forget(self.status))
         else:
             self._schedule(at, failure.call, delay_s)
 
     def _set_listen_policy(self, at: EventTime, latest: Assignment) -> None:
-        has_new_ports = listening.needs_restart(self.assignment.listen, latest.listen)
+        is_outdated = listening.needs_restart(self.assignment.listen, latest.listen)
         self.assignment = replace(self.assignment, listen=latest.listen)
-        if has_new_ports and self._get_listen_age_s(at) is not None:
+        if is_outdated and self._get_listen_age_s(at) is not None:
             self._apply_listening(at, listening.begin(latest.listen, listening.forget(self.status)))
+        self._watch_ports(at)
 
     def _is_checking(self, call: Call) -> bool:
         """Return whether a check still applies. Only the leader check outlasts a stop request."""

@@ -22,7 +22,6 @@ from skep.domain.messages.session import (
 )
 from skep.domain.options.templates import Secrets
 from skep.domain.rows.devices import DeviceGrant
-from skep.domain.rows.listening import Listening
 from skep.domain.rows.problems import Cause
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import ImageName
@@ -99,31 +98,30 @@ class Healthy(Struct, frozen=True, kw_only=True):
 
 
 class PortWatch(Struct, frozen=True, kw_only=True):
-    """A request to wait until a task starts or stops listening."""
+    """A request to wait until a task opens or closes a port."""
 
     ports: tuple[int, ...]
-    """The TCP ports, any of which counts. If empty, every port counts."""
+    """The TCP ports to watch. If empty, all ports are watched."""
     address: str
     """The task's address in the relay data plane, or "" if a listener on any address counts."""
-    known: Listening
-    """The state that the caller knows. If it is UNKNOWN, the request returns immediately."""
+    open_ports: tuple[int, ...] | None = None
+    """The `PortState.open_ports` that the caller knows. If None, the request returns at once."""
     age_s: float = 0.0
     """How long the task has been expected to listen. Younger tasks are inspected more often."""
     timeout_s: float | None = None
-    """How long to wait for a task that is AWAITED."""
+    """How long to poll for an expected change. If None, a change may go unnoticed for a while."""
     is_shared: bool = False
     """Whether the listeners of other containers in the task's network namespace count."""
 
 
 class PortState(Struct, frozen=True, kw_only=True):
-    """Whether a task listens on one of the `ports`, at an address that its clients can reach."""
+    """A task's listeners on the watched `ports`."""
 
     ports: tuple[int, ...]
-    is_listening: bool
-    unreachable_address: str = ""
-    """Otherwise, an address on which it listens in vain, such as "127.0.0.1"."""
     open_ports: tuple[int, ...] = ()
-    """With `PortWatch.is_shared`, the ports that have such a listener."""
+    """The ports with a listener that the task's clients can reach, in ascending order."""
+    unreachable: tuple[tuple[int, str], ...] = ()
+    """The port and address of every other listener, such as one on 127.0.0.1."""
 
 
 class ExistingState(enum.Enum):

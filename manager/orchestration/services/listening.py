@@ -1,4 +1,4 @@
-"""Decides how long a task without a check may take to listen, and whether it must.
+"""Decides on which ports a task without a check must listen, and how long it may take.
 
 The outcome is recorded with the task's revision, so that it outlasts the tasks. It then applies to
 every later task, whether a restart, a move, a scale-up or the next release creates it.
@@ -13,6 +13,8 @@ from skep.domain.groups import network_owner_of
 from skep.domain.listening import find_awaited_ports, list_declared_ports
 from skep.domain.rows.listening import Listening, ListenPolicy, ListenRecord
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
+from skep.domain.rows.updates import RevisionOutcome
+from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import Protocol, ServiceSpec
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
@@ -23,10 +25,6 @@ from skep.manager.orchestration.services.shared_networks import find_shared_netw
 
 # Every release of a service that does not use its ports is delayed by this time.
 WAIT_NS = 30 * SECOND_NS
-# If earlier tasks listened, this one probably will too, and clients depend on it.
-LIKELY_WAIT_NS = 60 * SECOND_NS
-# Each further slot would cost a write of the revision.
-WAIVED_SLOTS_LIMIT = 8
 # The time to listen doubles with each restart, so that a server with a long setup can come back.
 DOUBLINGS_LIMIT = 4
 
@@ -35,11 +33,14 @@ class AwaitedPorts(NamedTuple):
     """The part of a task's `ListenPolicy` that can change while the task runs."""
 
     ports: tuple[int, ...]
+    routed: tuple[int, ...]
+    needed: frozenset[int]
+    """The ports that a task must open if its predecessor did."""
     is_shared: bool = False
     has_pending: bool = False
     """See `SharedNetwork.has_pending`."""
     has_stopped: bool = False
-    """Whether a member of the shared network is stopped, and may be the one that listens."""
+    """See `SharedNetwork.has_stopped`."""
 
 
 def find_ports(view: View, task: Task) -> AwaitedPorts | None:
@@ -51,10 +52,19 @@ def find_ports(view: View, task: Task) -> AwaitedPorts | None:
     service = view.get(Service, task.service_id) if ports or task.owner_task_ids else None
     network = None if service is None else find_shared_network(view, service, spec)
     if network is None:
-        return None if ports is None else AwaitedPorts(ports)
-    has_stopped = any(row.is_stopped or row.is_removing for row in network.members)
-    ports = list_declared_ports(network.spec)
-    return AwaitedPorts(ports, True, network.has_pending, has_stopped) if ports else None
+        return None if ports is None else _classify_ports(spec)
+    ports, routed = list_declared_ports(network.spec), routing_of(network.spec).ports
+    # Each port may belong to a different member, so a listener on one says nothing about the rest.
+    shared = AwaitedPorts(
+        ports, routed, frozenset(ports), True, network.has_pending, network.has_stopped
+    )
+    return shared if ports else None
+
+
+def _classify_ports(spec: ServiceSpec) -> AwaitedPorts:
+    routed = routing_of(spec).ports
+    published = (port.target for port in spec.ports if port.protocol is Protocol.TCP)
+    return AwaitedPorts(list_declared_ports(spec), routed, frozenset((*routed, *published)))
 
 
 def find_policy(view: View, task: Task) -> ListenPolicy | None:
@@ -63,51 +73,46 @@ def find_policy(view: View, task: Task) -> ListenPolicy | None:
     revision = view.get(Revision, revision_id(task.service_id, task.revision))
     if awaited is None or spec is None or revision is None:
         return None
-    previous = _find_previous(view, task)
-    policy = _find_own_policy(task, spec, awaited.ports, revision, previous)
-    if not awaited.is_shared:
-        return policy
-    records = (row.listeners for row in (revision, previous) if row and row.listeners)
-    known = next((row for row in records if row.ports == policy.ports and row.has_listener), None)
+    policy = ListenPolicy(ports=awaited.ports, is_shared=awaited.is_shared)
     if awaited.has_stopped:
-        wait_ns = min(WAIT_NS, spec.update.healthy_deadline_ns // 2)
-        return ListenPolicy(ports=policy.ports, wait_ns=wait_ns, is_shared=True)
-    # The worker cannot tell which member is at fault, so only a rollout's deadline applies.
+        return replace(policy, wait_ns=_choose_wait_ns(spec))
+    previous = _find_previous(view, task)
+    own, before = revision.listeners, previous.listeners if previous else None
+    is_release = previous is not None and _is_releasing(view, task)
+    records = (before, own) if is_release else (own or before,)
+    known = next((row for row in records if row and _predicts_listener(row, awaited.ports)), None)
+    if known is None and not awaited.routed:
+        record = own or (before if previous and _skips_wait(spec, previous.spec) else None)
+        is_unused = record is not None and record.ports == awaited.ports
+        return replace(policy, wait_ns=0 if is_unused else _choose_wait_ns(spec))
+    # A database may be recovering its files, and a worker cannot tell which member of a group is
+    # at fault. Their rollouts still fail in time.
+    is_unlimited = awaited.is_shared or has_writable_storage(spec, (task,))
+    limit_ns = spec.update.healthy_deadline_ns << min(task.attempt, DOUBLINGS_LIMIT)
     return replace(
         policy,
-        wait_ns=None if policy.is_required else policy.wait_ns,
-        is_shared=True,
-        expected_ports=() if known is None else known.open_ports,
+        wait_ns=None if is_unlimited else limit_ns,
+        is_required=True,
+        expected_ports=tuple(sorted(awaited.needed & {*known.open_ports})) if known else (),
+        routed_ports=awaited.routed,
+        is_release=is_release,
     )
 
 
-def _find_own_policy(
-    task: Task,
-    spec: ServiceSpec,
-    ports: tuple[int, ...],
-    revision: Revision,
-    previous: Revision | None,
-) -> ListenPolicy:
-    before = (previous and previous.listeners) or ListenRecord()
-    record = (
-        revision.listeners if revision.listeners and revision.listeners.ports == ports else None
-    )
-    if record is None and previous is not None and before.ports == ports:
-        record = before if _inherits_record(spec, previous.spec, before) else None
-    if record is not None and record.waived_slots and not record.has_listener:
-        return ListenPolicy(ports=ports, wait_ns=0)
-    deadline_ns = spec.update.healthy_deadline_ns
-    if record is not None and record.has_listener and not any(map(_is_mixed, (record, before))):
-        # A database may be recovering or migrating its files. Its update still fails in time.
-        is_unlimited = has_writable_storage(spec, (task,))
-        limit_ns = None if is_unlimited else deadline_ns << min(task.attempt, DOUBLINGS_LIMIT)
-        return ListenPolicy(ports=ports, wait_ns=limit_ns, is_required=True)
-    is_likely = before.has_listener or (revision.listeners or before).has_listener
-    wait_ns = LIKELY_WAIT_NS if is_likely else WAIT_NS
-    if spec.autoscale is not None and spec.can_sleep:
-        wait_ns = max(wait_ns, spec.autoscale.wake_timeout_ns)
+def _choose_wait_ns(spec: ServiceSpec) -> int:
+    """Return how long to wait for a task that does not have to listen."""
+    wake_ns = spec.autoscale.wake_timeout_ns if spec.autoscale and spec.can_sleep else 0
     # The wait must end in time for the release to succeed.
-    return ListenPolicy(ports=ports, wait_ns=min(wait_ns, deadline_ns // 2))
+    return min(max(WAIT_NS, wake_ns), spec.update.healthy_deadline_ns // 2)
+
+
+def _is_releasing(view: View, task: Task) -> bool:
+    """Return whether a task's service is trying out its spec, which is not true of a rollback."""
+    service = view.get(Service, task.service_id)
+    if service is None or (service.update and not service.update.state.is_on_trial):
+        return False
+    latest = view.get(Revision, revision_id(service.id, service.revision))
+    return latest is None or latest.predecessor_outcome is not RevisionOutcome.ROLLED_BACK
 
 
 def _find_previous(view: View, task: Task) -> Revision | None:
@@ -122,18 +127,16 @@ def _find_previous(view: View, task: Task) -> Revision | None:
     return base and view.get(Revision, revision_id(service.id, base.task_revision or base.number))
 
 
-def _inherits_record(spec: ServiceSpec, previous: ServiceSpec, record: ListenRecord) -> bool:
-    """Return whether a revision is expected to treat its ports as the previous one did."""
-    if not record.has_listener:
-        # A restart is not a release. And a wait for an unused TCP port would interrupt UDP clients.
-        return same_tasks(previous, spec) or any(p.protocol is Protocol.UDP for p in spec.ports)
-    new, old = spec.task.run, previous.task.run
-    return (new.command, new.args) == (old.command, old.args)
+def _predicts_listener(record: ListenRecord, ports: tuple[int, ...]) -> bool:
+    """Return whether earlier tasks listened, unless only their unused ports are still declared."""
+    unused = {*record.ports} - {*(record.open_ports or record.ports)}
+    return record.has_listener and not (ports and unused.issuperset(ports))
 
 
-def _is_mixed(record: ListenRecord) -> bool:
-    """Return whether only some replicas listen, as with a standby."""
-    return record.has_listener and bool(record.waived_slots)
+def _skips_wait(spec: ServiceSpec, previous: ServiceSpec) -> bool:
+    """Return whether the ports that the previous revision did not use are not awaited again."""
+    # A restart is not a release. And a wait for an unused TCP port would interrupt UDP clients.
+    return same_tasks(previous, spec) or any(port.protocol is Protocol.UDP for port in spec.ports)
 
 
 def record_listening(tx: Transaction, task: Task) -> None:
@@ -149,22 +152,20 @@ def record_listening(tx: Transaction, task: Task) -> None:
     record, ports = revision.listeners, awaited.ports
     if record is None or record.ports != ports:
         record = ListenRecord(ports=ports)
-    slots = record.waived_slots
-    if state is Listening.YES:
-        others = tuple(slot for slot in slots if slot != task.slot)
-        record = replace(record, has_listener=True, waived_slots=others)
-        if task.status.open_ports:
-            open_ports = tuple(port for port in ports if port in task.status.open_ports)
-            record = replace(record, open_ports=open_ports)
-    elif task.slot not in slots and len(slots) < WAIVED_SLOTS_LIMIT:
-        record = replace(record, waived_slots=(*slots, task.slot))
+    # The ports of a group close one at a time while it stops.
+    if state is Listening.YES and (task.is_wanted or not record.has_listener):
+        open_ports = tuple(sorted({*ports} & {*task.status.open_ports})) or record.open_ports
+        record = replace(record, has_listener=True, open_ports=open_ports)
     if record != revision.listeners:
         tx.update(replace(revision, listeners=record))
 
 
 def affects_ports(old: Service, new: Service) -> bool:
     """Return whether a change to a service may change the ports that its tasks must listen on."""
-    return old.spec is not new.spec and find_awaited_ports(old.spec) != find_awaited_ports(new.spec)
+    return old.spec is not new.spec and (
+        find_awaited_ports(old.spec) != find_awaited_ports(new.spec)
+        or _classify_ports(old.spec) != _classify_ports(new.spec)
+    )
 
 
 def list_affected_members(view: View, old: Service | None, new: Service) -> list[Service]:

@@ -22,6 +22,11 @@ class SharedNetwork(NamedTuple):
     has_pending: bool
     """Whether the current deploy has yet to add or change one of the dependents."""
 
+    @property
+    def has_stopped(self) -> bool:
+        """Whether a member is stopped, and may be the one that listens."""
+        return any(row.is_stopped or row.is_removing for row in self.members)
+
 
 def find_shared_network(view: View, service: Service, spec: ServiceSpec) -> SharedNetwork | None:
     """Return the network that a service's tasks with `spec` share, or None if it is their own."""

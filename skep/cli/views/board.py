@@ -148,7 +148,7 @@ def _cut_events(section: list[Line], height: int) -> list[Line]:
 def _header(state: State, columns: int) -> list[Line]:
     workers = [node for node in state.nodes if node.runs_tasks]
     ready = sum(node.is_responsive for node in workers)
-    converged = sum(view.is_converged for view in state.views)
+    converged = sum(view.is_converged and not view.is_degraded for view in state.views)
     parts = [
         f"skep: {state.title}",
         f"leader {state.leader}" if state.leader else "no leader",

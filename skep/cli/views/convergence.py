@@ -118,6 +118,8 @@ def converged_summary(views: Sequence[ServiceView]) -> str:
     """Return the summary line for services that have converged or await promotion."""
     if awaiting := [view.service.name for view in views if view.is_awaiting_promotion]:
         return f"verify: not released yet; awaiting promotion: {', '.join(awaiting)}"
+    if degraded := [view.service.name for view in views if view.is_degraded]:
+        return f"verify: running, but degraded: {', '.join(degraded)}"
     if len(views) == 1:
         (view,) = views
         outcome = "completed" if view.phase is Phase.COMPLETED else "converged"

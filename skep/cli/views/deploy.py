@@ -81,7 +81,8 @@ class Changes:
         unchanged = [item for item in services if item.service.name not in self.finished]
         counts = Counter(self.finished.values())
         parts = [f"{counts[action]} {action}" for action in ACTIONS if counts[action]]
-        outcome = f"converged on revision {stack.revision}"
+        state = "is degraded" if any(item.is_degraded for item in services) else "converged"
+        outcome = f"{state} on revision {stack.revision}"
         if is_deploy and not (parts or tolerated):
             outcome = describe_unchanged(stack.revision, self._mounts)
         if not (is_deploy and parts):

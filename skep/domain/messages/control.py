@@ -380,8 +380,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     promotes or aborts it.
     """
     not_listening: int = 0
-    """Number of tasks without a check that count as running, although they have never listened on
-    a port that the service declares.
+    """Number of tasks without a check that count as running, although they listen on none of the
+    service's routed ports or, without routes, on none of its ports.
     """
     is_repeating: bool = False
     """Whether a one-shot service has exited successfully, but too late to be done."""
@@ -394,13 +394,20 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     prevent convergence, because rules apply only when a task is placed.
     """
 
+    @property
+    def is_degraded(self) -> bool:
+        """Whether the service is known to fail its clients, even if no work remains."""
+        routes = self.service.failing_routes
+        return self.not_listening > 0 or any(not route.is_recovering for route in routes)
+
 
 class StackStatus(enum.Enum):
     """The current state of a stack.
 
     CONVERGING means that a required service does not match its spec although no update is in
-    progress. DEGRADED means that the stack has converged with warnings. DOWN means that its
-    services have been taken down, and that everything else is kept for its next deploy.
+    progress. DEGRADED means that no work remains, but that the stack has warnings, or a service
+    that does not listen or has failing routes. DOWN means that its services have been taken down,
+    and that everything else is kept for its next deploy.
     """
 
     EMPTY = "empty"

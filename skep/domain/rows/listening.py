@@ -25,7 +25,7 @@ class ListenPolicy(Struct, frozen=True, kw_only=True):
     """How a worker waits for a task to listen."""
 
     ports: tuple[int, ...] = ()
-    """The task is ready when it listens on any of these TCP ports. If empty, every port counts."""
+    """The TCP ports that the service declares. If empty, every port counts."""
     wait_ns: int | None = None
     """How long after its start the task is awaited, or None for no limit."""
     is_required: bool = False
@@ -35,7 +35,17 @@ class ListenPolicy(Struct, frozen=True, kw_only=True):
     any of them counts, and the result delays only traffic: the task stays ready, and never fails.
     """
     expected_ports: tuple[int, ...] = ()
-    """With `is_shared`, the ports that earlier tasks found open. All of them are awaited."""
+    """The ports on which clients depend, and earlier tasks listened. All of them are awaited."""
+    routed_ports: tuple[int, ...] = ()
+    is_release: bool = False
+    """Whether the task is part of a release that can still fail. Any other task waits only briefly
+    for `expected_ports`, so that a port that is not always open cannot prevent a recovery.
+    """
+
+    @property
+    def main_ports(self) -> tuple[int, ...]:
+        """The ports of which at least one must be open for the task to count as listening."""
+        return self.routed_ports or self.ports
 
 
 class ListenRecord(Struct, frozen=True, kw_only=True):
@@ -43,8 +53,6 @@ class ListenRecord(Struct, frozen=True, kw_only=True):
 
     ports: tuple[int, ...] = ()
     has_listener: bool = False
-    """Whether any task has listened."""
-    waived_slots: tuple[int, ...] = ()
-    """The first few slots in which a task became ready without listening, and none has since."""
+    """Whether any task has listened. Otherwise, a task has become ready without listening."""
     open_ports: tuple[int, ...] = ()
-    """The latest `TaskStatus.open_ports`."""
+    """The latest `TaskStatus.open_ports` of a task that listens. Empty if none was reported."""

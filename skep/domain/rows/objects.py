@@ -489,7 +489,7 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     shares its network namespace.
     """
     open_ports: tuple[int, ...] = ()
-    """In a shared network namespace, the awaited ports on which a listener has been found."""
+    """For a task without a check, the first few declared ports that have a listener."""
     stop_check: StopCheckResult | None = None
     """The last reported result of the safe-to-stop check. See `Task.stop_check_result`."""
     is_unlisted: bool = False

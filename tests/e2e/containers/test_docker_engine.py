@@ -26,7 +26,6 @@ import pytest
 from skep.domain import ingress
 from skep.domain.base import SECOND_NS, TaskId, pairs, replace
 from skep.domain.messages.session import FileKind
-from skep.domain.rows.listening import Listening
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.container import ContainerSpec, Device, PullPolicy, Ulimit
 from skep.domain.spec.service import HealthCheck, Resources
@@ -945,12 +944,14 @@ def test_container_is_watched_until_it_listens_and_until_it_stops(
         )
         await bench.engine.prepare(task, NODE)
         root = Path(f"/proc/{(await bench.engine.start(T1)).pid}/root")
-        watch = PortWatch(ports=(port,), address="", known=Listening.UNKNOWN)
-        assert not (await bench.engine.watch_ports(T1, watch)).is_listening
-        for name, known in (("go", Listening.AWAITED), ("stop", Listening.YES)):
-            (root / name).touch()
-            state = await bench.engine.watch_ports(T1, replace(watch, known=known))
-            assert state.is_listening == (name == "go")
+        watch = PortWatch(ports=(port,), address="")
+        assert not (await bench.engine.watch_ports(T1, watch)).open_ports
+        (root / "go").touch()
+        opening = replace(watch, open_ports=(), timeout_s=60.0)
+        assert (await bench.engine.watch_ports(T1, opening)).open_ports == (port,)
+        (root / "stop").touch()
+        closing = replace(watch, open_ports=(port,))
+        assert not (await bench.engine.watch_ports(T1, closing)).open_ports
 
     on_bench(tmp_path, docker, body)
 

@@ -8,6 +8,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows import objects
 from skep.domain.rows.listening import Listening, ListenPolicy
 from skep.domain.rows.objects import Task, TaskStatus
+from skep.domain.spec.routing import NO_ROUTING
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core import eviction, reconcile
 from skep.manager.orchestration.services import listening as policies
@@ -23,11 +24,18 @@ def _never_wait(patch: pytest.MonkeyPatch) -> None:
 
 
 def _forget_the_previous_release(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(policies, "_inherits_record", lambda *_: False)
+    patch.setattr(policies, "_find_previous", lambda *_: None)
 
 
-def _ignore_the_command(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(policies, "_inherits_record", lambda *_: True)
+def _accept_missing_ports(patch: pytest.MonkeyPatch) -> None:
+    classify = policies._classify_ports
+    patch.setattr(
+        policies, "_classify_ports", lambda spec: classify(spec)._replace(needed=frozenset())
+    )
+
+
+def _ignore_routes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(policies, "routing_of", lambda _: NO_ROUTING)
 
 
 def _wait_for_every_task(patch: pytest.MonkeyPatch) -> None:
@@ -67,9 +75,13 @@ LISTENING = {
     "predecessor listened": Ablation(
         _forget_the_previous_release, "listening", range(1), _STOPPED_EARLY
     ),
-    # A release with another command does not have to listen.
-    "new command need not listen": Ablation(
-        _ignore_the_command, "listening", range(1), ("the release is completed",)
+    # A release must open every published port that was open before.
+    "every open port listens": Ablation(
+        _accept_missing_ports, "listening", range(1), _STOPPED_EARLY
+    ),
+    # A routed task must listen, even if its predecessors did not.
+    "routed port listens": Ablation(
+        _ignore_routes, "listening", range(1), ("the release is rollback",)
     ),
     # Only the first tasks of a release wait for a port that is not used.
     "one wait per release": Ablation(

@@ -20,7 +20,6 @@ from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.groups import network_owner_of, owner_in, owners_of
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.session import Assignment
-from skep.domain.rows.listening import Listening
 from skep.domain.secret_variables import variable_secrets
 from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import DOCKER, HealthCheck
@@ -139,7 +138,7 @@ class EngineHost:
     listen_delay_s: Callable[[Assignment], float] = lambda _: 0.0
     """Returns how long a new process takes to listen, which is `math.inf` if it never does."""
     serves_port: Callable[[Assignment, int], bool] = lambda *_: True
-    """Returns whether a listening process in a shared network namespace has a port open."""
+    """Returns whether a listening process has a port open."""
     execute: Callable[[Assignment], Awaitable[Execution]] | None = None
     ends_one_offs: bool = True
     """Whether the tasks of one-off runs exit by themselves, as those of jobs do."""
@@ -688,22 +687,25 @@ class FakeEngine:
         task.watches_namespace = watch.is_shared
 
         def inspect(task: _Process) -> PortState:
-            if not watch.is_shared:
-                return PortState(ports=watch.ports, is_listening=task.is_listening)
-            found = self._host.list_open_ports(task_id, watch.ports)
-            return PortState(ports=watch.ports, is_listening=bool(found), open_ports=found)
+            ports: tuple[int, ...] = watch.ports or (80,)
+            if watch.is_shared:
+                ports = self._host.list_open_ports(task_id, ports)
+            else:
+                served = (port for port in ports if self._host.serves_port(task.assignment, port))
+                ports = tuple(served) if task.is_listening else ()
+            return PortState(ports=watch.ports, open_ports=ports)
 
         async def wait_for_change(task: _Process) -> None:
-            while inspect(task).is_listening == (watch.known is Listening.YES):
+            while inspect(task).open_ports == watch.open_ports:
                 await task.listeners_changed.wait()
-                if watch.known is Listening.YES:
+                if not set(inspect(task).open_ports).issuperset(watch.open_ports or ()):
                     await clock.sleep(SWEEP_PERIOD_S + RELOAD_S)
 
-        if watch.timeout_s is not None and not inspect(task).is_listening:
+        if watch.timeout_s is None or watch.timeout_s == math.inf or watch.open_ports is None:
+            await wait_for_change(task)
+        else:
             with contextlib.suppress(TimeoutError):
                 await clock.within(watch.timeout_s, wait_for_change(task))
-        elif watch.known is not Listening.UNKNOWN:
-            await wait_for_change(task)
         return inspect(task)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:

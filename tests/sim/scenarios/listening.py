@@ -19,6 +19,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import (
     FailureAction,
+    HttpRoute,
     Port,
     RunSpec,
     ServiceSpec,
@@ -37,7 +38,7 @@ SPEC = ServiceSpec(
     name="web",
     replicas=3,
     task=TaskSpec(run=RunSpec(command=("serve",))),
-    ports=(Port(target=80, published=80),),
+    ports=(Port(target=80, published=80), Port(target=443, published=443)),
     update=UpdatePolicy(
         monitor_ns=SECOND_NS,
         healthy_deadline_ns=DEADLINE_S * SECOND_NS,
@@ -45,6 +46,10 @@ SPEC = ServiceSpec(
         failure_action=FailureAction.ROLLBACK,
     ),
 )
+
+
+def _serves_port(assignment: Assignment, port: int) -> bool:
+    return port == 80 or assignment.spec.task.run.image != "no-tls"
 
 
 class _Site:
@@ -56,6 +61,7 @@ class _Site:
         self.is_guarded = True
         for worker in cluster.workers:
             worker.host.listen_delay_s = lambda _: self.delay_s
+            worker.host.serves_port = _serves_port
             worker.host.on_signal = self._guard(worker.host.on_signal)
 
     def _guard(self, on_signal: Callable[[Assignment], None]) -> Callable[[Assignment], None]:
@@ -72,7 +78,11 @@ class _Site:
     def list_listeners(self) -> set[TaskId]:
         hosts = (worker.host for worker in self.cluster.workers)
         processes = ((id_, host.find(id_)) for host in hosts for id_ in host.running())
-        return {id_ for id_, found in processes if found and found.is_listening}
+        return {
+            id_
+            for id_, found in processes
+            if found and found.is_listening and _serves_port(found.assignment, 443)
+        }
 
     def get_service(self) -> Service | None:
         leader = self.cluster.leader()
@@ -82,8 +92,10 @@ class _Site:
         leader = self.cluster.leader()
         return {t.id for t in leader.store.tables.all(Task) if is_serving(t)} if leader else set()
 
-    async def release(self, run: RunSpec, outcome: UpdateState, within_s: float = 60.0) -> None:
-        await self.client.services.update(SPEC.name, replace(SPEC, task=TaskSpec(run=run)))
+    async def release(
+        self, run: RunSpec, outcome: UpdateState, within_s: float = 60.0, spec: ServiceSpec = SPEC
+    ) -> None:
+        await self.client.services.update(SPEC.name, replace(spec, task=TaskSpec(run=run)))
 
         def has_ended() -> bool:
             service = self.get_service()
@@ -100,15 +112,21 @@ async def listening(world: World) -> None:
         await site.client.services.create(SPEC)
         await wait_for_services(cluster)
         await site.release(replace(SPEC.task.run, image="slow"), UpdateState.COMPLETED)
+        await site.release(replace(SPEC.task.run, image="no-tls"), UpdateState.ROLLBACK_COMPLETED)
         site.delay_s = math.inf
-        await site.release(replace(SPEC.task.run, image="broken"), UpdateState.ROLLBACK_COMPLETED)
+        await site.release(RunSpec(command=("serve", "--local")), UpdateState.ROLLBACK_COMPLETED)
         await _drain(site)
         await _close_listener(site)
         site.is_guarded, site.delay_s = False, math.inf
+        await site.release(
+            RunSpec(command=("idle",)), UpdateState.COMPLETED, spec=replace(SPEC, ports=())
+        )
         await site.release(RunSpec(command=("work",)), UpdateState.COMPLETED, 2.5 * WAIT_S)
         (view,) = await site.client.services.list()
         if view.not_listening != SPEC.replicas:
             world.problem("violation: the status hides tasks that do not listen")
+        routed = replace(SPEC, routes=(HttpRoute(host="web.test"),))
+        await site.release(RunSpec(command=("route",)), UpdateState.ROLLBACK_COMPLETED, spec=routed)
 
 
 async def _drain(site: _Site) -> None:

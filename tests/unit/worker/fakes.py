@@ -34,7 +34,6 @@ from skep.domain.messages.session import (
     WorkerMessage,
 )
 from skep.domain.principal import CLUSTER_PRINCIPAL
-from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState, desired_order
@@ -252,9 +251,9 @@ class FakeEngine:
         return self._machine.probe_failures.get(task_id)
 
     async def watch_ports(self, task_id: TaskId, watch: PortWatch) -> PortState:
-        if watch.known is Listening.YES:
+        if watch.open_ports is not None:
             await asyncio.Future()
-        return PortState(ports=watch.ports, is_listening=True)
+        return PortState(ports=watch.ports, open_ports=watch.ports or (80,))
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         await self._begin(run.name, task_id)

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from skep.domain.base import replace
-from skep.domain.groups import owners_of
+from skep.domain.groups import network_owner_of, owners_of
+from skep.domain.listening import describe_ports, is_any_open
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState
+from skep.domain.spec.routing import routing_of
 from skep.domain.tasktext import Text
 from skep.explain.conditions import describe_status
 from skep.explain.instances import describe_wait, is_incomplete
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.shared_networks import find_shared_network
 
 
 def unready_tasks(tasks: Iterable[Task]) -> list[Task]:
@@ -82,8 +85,25 @@ def as_alone(task: Task) -> Task:
     return replace(task, instance=None, status=replace(task.status, listening=Listening.UNKNOWN))
 
 
-def has_no_listener(task: Task) -> bool:
-    """Return whether a task is ready without a listener. A shared port counts for its owner."""
-    if task.instance is not None and (task.instance.members or task.instance.has_no_listener):
-        return task.instance.has_no_listener
-    return task.status.listening is Listening.WAIVED
+def list_not_listening(service: Service, tasks: Iterable[Task]) -> list[Task]:
+    """Return the ready tasks that have no listener. A shared port counts for its owner."""
+    routed = routing_of(service.spec).ports
+
+    def has_no_listener(task: Task) -> bool:
+        # A route's port changes without new tasks, and so before their workers can report it.
+        if task.status.open_ports and not is_any_open(routed, task.status.open_ports):
+            return True
+        if task.instance is not None and (task.instance.members or task.instance.has_no_listener):
+            return task.instance.has_no_listener
+        return task.status.listening is Listening.WAIVED
+
+    return [] if network_owner_of(service.spec) else list(filter(has_no_listener, tasks))
+
+
+def route_problems(view: View, service: Service) -> tuple[Problem, ...]:
+    """Return the problem of a service with ready tasks that have no listener, if it has routes."""
+    routed = routing_of(service.spec).ports
+    network = find_shared_network(view, service, service.spec)
+    if not routed or (network is not None and (network.has_pending or network.has_stopped)):
+        return ()
+    return (Problem(text=f"not listening on routed {describe_ports(routed)}", is_unready=True),)

@@ -9,7 +9,6 @@ import dataclasses
 from collections.abc import Iterable, Mapping
 
 from skep.domain.base import NodeId, replace
-from skep.domain.groups import network_owner_of
 from skep.domain.ingress import survives_drain
 from skep.domain.members import find_leader
 from skep.domain.messages.control import ServiceView
@@ -59,9 +58,10 @@ from skep.manager.orchestration.services.oneshots import is_repeating
 from skep.manager.workloads.resources.core.killed import list_killed
 from skep.manager.workloads.resources.core.readiness import (
     as_alone,
-    has_no_listener,
+    list_not_listening,
     owner_problems,
     readiness_problems,
+    route_problems,
 )
 
 # Maximum number of distinct problems per service, and of slots listed per problem.
@@ -138,6 +138,8 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
     given_up = {task.slot for task in latest if has_given_up(snapshot, task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
     outages = _outage_problems(snapshot, tasks, SLOTS_LIMIT)
+    silent = list_not_listening(service, (task for task in tasks if task.id in up_to_date))
+    dead_routes = route_problems(view, service) if silent and not alone else ()
     errors = (
         *((Problem(text=describe_budget_wait(service, tasks)),) if service.budget_wait else ()),
         *outages,
@@ -150,6 +152,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
         *_problems(service, _without_held(service, tasks)),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,
+        *dead_routes,
         *readiness_problems(tasks, SLOTS_LIMIT),
         *(owner_problems(view, service, tasks, SLOTS_LIMIT) if snapshot.membership else ()),
     )
@@ -169,7 +172,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
             and not (service.holds and up_to_date)
             and not service.is_removing
             and _has_allocated_ports(service)
-            and not missing_vips
+            and not (missing_vips or dead_routes)
             and not (update is not None and (update.state.is_active or update.state.is_paused))
         ),
         problems=problems[:PROBLEMS_LIMIT],
@@ -178,9 +181,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
         leader_slot=leader.slot if (leader := find_leader(all_tasks)) else None,
         killed=list_killed(view, snapshot),
         is_repeating=is_repeating(service, all_tasks),
-        not_listening=sum(has_no_listener(task) for task in tasks if task.id in up_to_date)
-        if not network_owner_of(service.spec)
-        else 0,
+        not_listening=len(silent),
     )
     if service.canary is not None and service.canary.phase.is_undecided:
         status = _with_stable_track(status, *split_tracks(snapshot, service.canary))

@@ -19,6 +19,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.order import Condition, Dependency, optional_dependencies
+from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text, join_text
 from skep.explain.instances import is_incomplete
@@ -276,6 +277,8 @@ class DependencyChecker:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
         if status.service.holds and status.desired:
             return False
+        if status.not_listening and routing_of(status.service.spec).ports:
+            return status.is_converged
         # A completed update excuses the failures of some tasks, but not of all.
         is_updated = status.service.is_updated and self._is_up(status)
         if status.is_converged or (is_updated and not self._unready_tasks(status)):

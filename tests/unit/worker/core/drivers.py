@@ -156,7 +156,18 @@ class Server(Driver):
         self.watch = find_watch(self.started())
 
     def observe(self, now: float, *, listens: bool, port: int = 80, other: str = "") -> None:
-        state = PortState(ports=(port,), is_listening=listens, unreachable_address=other)
+        unreachable = ((port, other),) if other else ()
+        self._respond(
+            now, PortState(ports=(port,), open_ports=(port,) * listens, unreachable=unreachable)
+        )
+
+    def find(self, now: float, *open_ports: int) -> Listening:
+        """Respond to the current watch, and return the new state."""
+        assert self.watch is not None
+        self._respond(now, PortState(ports=self.watch.ports, open_ports=open_ports))
+        return self.status.listening
+
+    def _respond(self, now: float, state: PortState) -> None:
         effects = self.machine.step(at(now), CallSucceeded(T1, Call.WATCH_PORTS, state))
         self.watch = find_watch(self._checked(effects))
 

@@ -48,7 +48,7 @@ def test_task_that_must_listen_fails() -> None:
     task.done(Call.STOP, 31.0)
     assert (task.status.state, task.status.error) == (
         TaskState.FAILED,
-        "unlike earlier tasks, it did not listen within 30 s on port 80",
+        "after 30 s, still not listening on port 80",
     )
 
 
@@ -57,7 +57,6 @@ def test_task_without_a_limit_stays_unready() -> None:
     task.observe(9999.0, listens=False)
     assert task.status.is_unready
     assert task.watch is not None
-    assert task.watch.timeout_s is None
 
 
 def test_task_of_a_release_that_does_not_listen_is_not_awaited() -> None:
@@ -80,7 +79,7 @@ def test_new_ports_apply_to_a_running_task_without_taking_its_traffic() -> None:
     task.observe(1.0, listens=True)
     task.reassign(5.0, replace(OPTIONAL, ports=(81,)))
     task.observe(5.0, listens=True)  # A late result for the old port.
-    assert task.summarize() == (Listening.UNKNOWN, True)
+    assert (task.summarize(), task.watch) == ((Listening.YES, True), None)
     task.observe(5.0, listens=False, port=81)
     assert task.summarize() == (Listening.WAIVED, True)
 
@@ -128,3 +127,33 @@ def test_health_check_of_the_image_replaces_the_rule() -> None:
     started = Started(pid=101, started_at_ns=at(0.0).wall_ns, health=HEALTH)
     assert not find_watch(task.machine.step(at(0.0), CallSucceeded(T1, Call.START, started)))
     assert task.status.listening is Listening.UNKNOWN
+
+
+def test_release_waits_for_every_expected_port() -> None:
+    policy = replace(REQUIRED, ports=(80, 90, 443), expected_ports=(80, 443), is_release=True)
+    task = Server(replace(policy, wait_ns=None))
+    assert task.find(9999.0, 80, 90) is Listening.AWAITED
+    assert describe_status(task.status) == "not ready: not listening on port 443"
+    assert task.find(10000.0, 80, 443) is Listening.YES
+    assert (task.find(10001.0, 80), task.status.open_ports) == (Listening.YES, (80,))
+
+
+def test_port_that_is_not_always_open_does_not_prevent_a_recovery() -> None:
+    task = Server(replace(REQUIRED, ports=(80, 443), expected_ports=(80, 443)))
+    assert (task.find(29.0, 80), task.find(30.0, 80)) == (Listening.AWAITED, Listening.YES)
+
+
+def test_only_a_routed_port_makes_a_routed_task_ready() -> None:
+    task = Server(replace(REQUIRED, ports=(22, 80, 81), routed_ports=(80, 81)))
+    assert task.find(2.0, 22) is Listening.AWAITED
+    assert describe_status(task.status) == "not ready: not listening on port 80 or 81"
+    assert (task.find(3.0, 22, 81), task.find(4.0, 22)) == (Listening.YES, Listening.STOPPED)
+
+
+def test_status_of_a_port_range_is_bounded_and_keeps_the_routed_port() -> None:
+    ports = tuple(range(1000, 2000))
+    task = Server(replace(REQUIRED, ports=ports, routed_ports=(1999,)))
+    assert task.find(1.0, *ports) is Listening.YES
+    assert task.status.open_ports == (1999, *ports[:63])
+    assert task.watch is not None
+    assert task.watch.open_ports == ports

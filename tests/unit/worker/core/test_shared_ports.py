@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from skep.domain.base import replace
 from skep.domain.rows.listening import Listening
-from skep.worker.core.events import Call, CallSucceeded
-from skep.worker.core.shared_ports import SEARCH_S
-from skep.worker.engine.protocol import PortState
-from tests.unit.worker.core.drivers import OPTIONAL, T1, Server, find_watch
-from tests.unit.worker.play import at
+from skep.worker.core.listening import STARTUP_S
+from tests.unit.worker.core.drivers import OPTIONAL, Server
 
 SHARED = replace(OPTIONAL, ports=(80, 90), is_shared=True)
 REQUIRED = replace(SHARED, wait_ns=None, is_required=True)
@@ -17,11 +14,7 @@ REQUIRED = replace(SHARED, wait_ns=None, is_required=True)
 class Member(Server):
     def find(self, now: float, *open_ports: int) -> Listening:
         """Respond to the current watch, and return the new state. The task stays available."""
-        assert self.watch is not None
-        found = tuple(port for port in open_ports if port in self.watch.ports)
-        state = PortState(ports=self.watch.ports, is_listening=bool(found), open_ports=found)
-        effects = self.machine.step(at(now), CallSucceeded(T1, Call.WATCH_PORTS, state))
-        self.watch = find_watch(self._checked(effects))
+        super().find(now, *open_ports)
         assert self.status.is_available
         return self.status.listening
 
@@ -45,15 +38,15 @@ def test_the_first_task_finds_out_which_ports_are_used() -> None:
 def test_an_unused_port_delays_nothing() -> None:
     task = Member(replace(SHARED, expected_ports=(80,)))
     assert task.find(1.0, 80) is Listening.YES
-    assert task.find(SEARCH_S, 80) is Listening.YES
+    assert task.find(STARTUP_S, 80) is Listening.YES
     assert task.watch is not None
-    assert (task.watch.ports, task.watch.known) == ((80, 90), Listening.YES)
+    assert (task.watch.ports, task.watch.timeout_s) == ((80, 90), None)
 
 
 def test_the_listener_of_another_member_is_not_enough() -> None:
-    for now, ports in ((3.0, (80, 90)), (SEARCH_S, (80,))):
+    for now, ports in ((3.0, (80, 90)), (STARTUP_S, (80,))):
         task = Member(replace(REQUIRED, expected_ports=(80, 90)))
-        assert task.find(1.0, 80) is Listening.AWAITED
+        assert task.find(2.0, 80) is Listening.AWAITED
         assert task.status.message == "nothing is listening on port 90"
         assert task.find(now, *ports) is Listening.YES
 

@@ -95,7 +95,7 @@ def test_release_of_a_back_end_is_blamed_until_it_is_rolled_back(shop: Shell) ->
     shop.cluster.advance(30.0)
     report(shop, [0.06] * 20 + [0.91] * 6)
     shop.skep("why -p shop")
-    assert "3 of 3 services converged, but requests to shop.test are failing" in shop.out
+    assert "2 of 3 services converged, but requests to shop.test are failing" in shop.out
     assert "requests began to fail after revision 2 (" in shop.out
     assert "91% of requests are failing" in shop.out
     assert "the likely cause is revision 2 of shop_api" in shop.out

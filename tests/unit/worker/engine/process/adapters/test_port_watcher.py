@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import TaskId, replace
-from skep.domain.rows.listening import Listening
 from skep.worker.engine.adapters import port_watcher
 from skep.worker.engine.protocol import PortWatch
 from tests.unit.worker.engine.process.adapters.harness import Harness, eventually, run_with_harness
@@ -41,7 +40,7 @@ while True:
 
 def build_watch() -> PortWatch:
     with socket.create_server(("", 0)) as server:
-        return PortWatch(ports=(1, server.getsockname()[1]), address=OWN, known=Listening.UNKNOWN)
+        return PortWatch(ports=(1, server.getsockname()[1]), address=OWN)
 
 
 async def serve(harness: Harness, watch: PortWatch, address: str, *, v6only: bool = False) -> int:
@@ -70,8 +69,8 @@ def test_only_addresses_that_clients_reach_count(
         await serve(harness, watch, address, v6only=v6only)
         state = await harness.engine.watch_ports(T1, watch)
         expected = (True, "") if is_reachable else (False, address)
-        assert (state.is_listening, state.unreachable_address) == expected
-        assert (await harness.engine.watch_ports(T1, replace(watch, address=""))).is_listening
+        assert (bool(state.open_ports), "".join(host for _, host in state.unreachable)) == expected
+        assert (await harness.engine.watch_ports(T1, replace(watch, address=""))).open_ports
 
     run_with_harness(tmp_path, body)
 
@@ -90,17 +89,17 @@ def test_listeners_are_found_without_entering_the_namespace(
         await serve(harness, watch, address)
         state = await harness.engine.watch_ports(T1, watch)
         expected = (False, address) if address == "127.0.0.1" else (True, "")
-        assert (state.is_listening, state.unreachable_address) == expected
+        assert (bool(state.open_ports), "".join(host for _, host in state.unreachable)) == expected
 
     run_with_harness(tmp_path, body)
 
 
 def test_listener_of_another_process_does_not_count(tmp_path: Path) -> None:
     async def body(harness: Harness) -> None:
-        watch = replace(build_watch(), known=Listening.AWAITED, timeout_s=0.05)
+        watch = replace(build_watch(), open_ports=(), timeout_s=0.05)
         await harness.run("t1", "sleep", "1000")
         with socket.create_server(("", watch.ports[1])):
-            assert not (await harness.engine.watch_ports(T1, watch)).is_listening
+            assert not (await harness.engine.watch_ports(T1, watch)).open_ports
 
     run_with_harness(tmp_path, body)
 
@@ -122,13 +121,34 @@ def test_watch_ends_when_the_task_stops_or_starts_listening(
     async def body(harness: Harness) -> None:
         watch = build_watch()
         pid = await serve(harness, watch, OWN)
-        for known in (Listening.YES, Listening.WAIVED):
-            request = replace(watch, known=known)
+        for known in (watch.ports[1:], ()):
+            request = replace(watch, open_ports=known)
             watching = asyncio.create_task(harness.engine.watch_ports(T1, request))
             sweeps.clear()
             await eventually(lambda: len(sweeps) > 2)
             assert not watching.done()
             os.kill(pid, command)
-            assert (await watching).is_listening == (known is Listening.WAIVED)
+            assert (await watching).open_ports == (() if known else watch.ports[1:])
+
+    run_with_harness(tmp_path, body)
+
+
+@pytest.mark.parametrize("address", [OWN, "0.0.0.0"])
+def test_first_listener_does_not_hide_a_later_one(tmp_path: Path, address: str) -> None:
+    async def body(harness: Harness) -> None:
+        with socket.create_server(("", 0)) as one, socket.create_server(("", 0)) as other:
+            ports = tuple(sorted(server.getsockname()[1] for server in (one, other)))
+        script = (
+            "import signal, socket; signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1});"
+            f"first = socket.create_server({(address, ports[0])});"
+            "signal.sigwait({signal.SIGUSR1});"
+            f"second = socket.create_server(('', {ports[1]})); signal.pause()"
+        )
+        await harness.run("t1", sys.executable, "-ISc", script)
+        watch = PortWatch(ports=ports, address=OWN, open_ports=(), timeout_s=10.0)
+        assert (await harness.engine.watch_ports(T1, watch)).open_ports == ports[:1]
+        os.kill((await harness.engine.start(T1)).pid, signal.SIGUSR1)
+        state = await harness.engine.watch_ports(T1, replace(watch, open_ports=ports[:1]))
+        assert state.open_ports == ports
 
     run_with_harness(tmp_path, body)
