@@ -34,8 +34,14 @@ REMOVED: Mapping[str, tuple[int, ...]] = {
     "CheckBusyResponse": (2,),
     "ListenRecord": (3,),
     "RecoveryPlan": (1, 5, 6, 7),
+    "ReleaseWatch": (10,),
     "Service": (25,),
+    "ServiceChange": (4, 11),
     "Shipment": (9,),
+    "Stack": (12, 20),
+    "StackRevision": (22, 23, 28),
+    "StackUpdate": (13, 15, 17, 19, 20),
+    "UpdateStatus": (4,),
     "Volume": (7, 12, 13, 15, 19, 27, 28, 29),
 }
 """Numbers of removed fields and enum values, by type name. They must never be reused."""

@@ -77,8 +77,8 @@ INTERNAL: Mapping[str, str] = {
     "Stack": (
         "retired_revision last_deploy host_paths leaving down_revision removed_images failed_images"
     ),
-    "StackUpdate": ("keep_on_failure prune kept resumed_at_ns absent"),
-    "ServiceChange": ("before is_restarted is_retained ignores_budget"),
+    "StackUpdate": "keep_on_failure prune kept resumed_at_ns absent",
+    "ServiceChange": "before is_restarted is_retained ignores_budget",
     "ReleaseWatch": "migrations suspect confirms_at_ns can_act",
     "StackRevision": (
         "predecessor is_checked principals undoes removed skipped is_from_docker_api file_versions"

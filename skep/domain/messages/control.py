@@ -686,10 +686,10 @@ class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
     """The services that a rollback to `rollback_to` would downgrade on data written by a later
     version.
     """
-    restores: int = 0
-    """With `undo`, the revision that the rollback returns to, apart from other releases."""
     next_page_token: str = ""
     """Token for the next page. Empty on the last page."""
+    restores: int = 0
+    """With `undo`, the revision that the rollback returns to, apart from other releases."""
 
 
 class ScaledDown(Struct, frozen=True, kw_only=True):

@@ -76,8 +76,6 @@ class Stack(Object, frozen=True, kw_only=True):
     owner: str = ""
     update: StackUpdate | None = None
     """The summary of the open deploys and rollbacks, or else the status of the last one."""
-    last_deploy: DeployResult | None = None
-    """Absent if a Docker client has changed the stack since."""
     complete_revision: int = 0
     """The last revision that was rolled out to all services, or 0 if there is none."""
     is_removing: bool = False
@@ -103,6 +101,8 @@ class Stack(Object, frozen=True, kw_only=True):
     """The images of removed services that keep their digest, if no `Volume` may record it."""
     failed_images: tuple[FailedImage, ...] = ()
     """The images that automatic updates skip, oldest first."""
+    last_deploy: DeployResult | None = None
+    """Absent if a Docker client has changed the stack since."""
 
     @property
     def is_down(self) -> bool:

@@ -203,8 +203,6 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """Why the update failed."""
     message: Text = ""
     """The progress of the update."""
-    keep_on_failure: bool = False
-    """A failure pauses the release instead of rolling it back."""
     prune: bool = False
     """Networks that are no longer in the spec are removed as well."""
     partial: PartialRollback | None = None
@@ -221,6 +219,8 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     """Whether `failed` did not fail by itself, but a user aborted its release."""
     absent: tuple[str, ...] = ()
     """The services in the stack's spec that the update leaves down. Nothing waits for them."""
+    keep_on_failure: bool = False
+    """A failure pauses the release instead of rolling it back."""
 
     def list_names(self) -> set[str]:
         """Return the services that the update changes or removes."""
