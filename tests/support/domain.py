@@ -88,6 +88,7 @@ from skep.domain.rows import canary as canaryrows
 from skep.domain.rows import images as imagerows
 from skep.domain.rows import oneoffs as oneoffrows
 from skep.domain.rows import reboots as rebootsrows
+from skep.domain.rows import releases as releaserows
 from skep.domain.rows import restores as restorerows
 from skep.domain.rows import sleep as sleeprows
 from skep.domain.spec import (
@@ -112,6 +113,7 @@ MODULES = (
     gitmessages,
     netproxy_errors,
     rebootsrows,
+    releaserows,
     upgrades,
     operations,
     rebalance,

@@ -17,6 +17,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Revision, Service, Task
+from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState
@@ -30,10 +31,17 @@ from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.command import Database, encode_command
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.releases import progress, records, rollback
 from tests.unit.manager.build import task
 
 T = TypeVar("T")
+
+
+def fail_release(tx: Transaction, stack: str, service: str, reason: str = "unhealthy") -> None:
+    """Fail the stack's latest open release because of a service."""
+    row = tx.named(Stack, stack)
+    assert row is not None
+    rollback.fail(tx, row, records.list_open(tx, row.id)[0], service, reason)
 
 
 class MemoryStore:
@@ -61,12 +69,14 @@ class MemoryStore:
         return result
 
     def complete(self, stack: str = "shop") -> None:
-        """Complete the stack's update as if all of its services were healthy."""
+        """Commit the stack's open releases as if all of their services were healthy."""
 
         def write(tx: Transaction) -> None:
             row = tx.named(Stack, stack)
             assert row is not None
-            stack_updates.complete(tx, row)
+            for release in reversed(records.list_open(tx, row.id)):
+                if release.kind is not ReleaseKind.UPDATE:
+                    progress.commit(tx, records.get_stack(tx, row.id), release)
 
         self.transact(write)
 
@@ -137,5 +147,5 @@ class MemoryStore:
         return service
 
     def content(self) -> list[Object]:
-        kinds: tuple[type[Object], ...] = (Node, Service, Revision, Task, Stack)
+        kinds: tuple[type[Object], ...] = (Node, Service, Revision, Task, Stack, Release)
         return [row for kind in kinds for row in self.tables.all(kind)]

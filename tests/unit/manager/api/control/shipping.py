@@ -35,12 +35,11 @@ from skep.manager.orchestration.services import shipments
 from skep.manager.workloads.mounts.core import file_reports
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.resources.core.files import create_secret
-from skep.manager.workloads.stacks.core.stack_rollback import fail_update
 from skep.worker.engine.docker.adapters import shipped
 from skep.worker.engine.docker.adapters.project import list_entries
 from skep.worker.volumes.adapters.backups import overwritten
 from tests.support.ledger import build_ledger, copy_on
-from tests.unit.manager.api.control.memorystore import MemoryStore
+from tests.unit.manager.api.control.memorystore import MemoryStore, fail_release
 
 NODE = NodeId("n1")
 Files = Mapping[str, str | None]
@@ -186,10 +185,7 @@ class Site:
 
     def fail(self, name: str) -> None:
         """Fail the unfinished deploy because of a service, which rolls it back."""
-        stack = self.stack()
-        assert stack.update is not None
-        update = stack.update
-        self.store.transact(lambda tx: fail_update(tx, stack, update, f"app_{name}", "unhealthy"))
+        self.store.transact(lambda tx: fail_release(tx, "app", f"app_{name}"))
 
     def stack(self) -> Stack:
         stack = self.store.tables.named(Stack, "app")
