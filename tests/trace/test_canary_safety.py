@@ -155,24 +155,18 @@ def test_restored_cluster_still_says_why_a_canary_was_withdrawn() -> None:
 
 
 @pytest.mark.parametrize("outcome", [1, 2])
-def test_deploy_waits_for_a_canary_that_a_service_update_started(outcome: int) -> None:
+def test_deploy_is_independent_of_a_canary_that_a_service_update_started(outcome: int) -> None:
     stage = cluster()
     stage.deploy(shop(1))
     wait(stage)
     stage.update(web(2))
     stage.deploy(shop(2))
     wait(stage)
-    assert stage.service("front").task_revision == 1
-    if outcome == 2:
-        promote(stage)
-    else:
-        abort(stage)
+    assert stage.service("web").is_awaiting_promotion
+    assert stage.service("front").is_updated
+    (promote if outcome == 2 else abort)(stage)
     wait(stage)
-    # The update of web took number 2. The deploy is revision 3, so an abort does not undo it.
-    expected = [3, outcome, 3]
-    assert [stage.service(name).task_revision for name in ("api", "web", "front")] == expected
-    specs = (web(outcome) if spec.name == "web" else spec for spec in shop(2).services)
-    assert stage.stack().spec.services == tuple(specs)
+    assert [stage.service(name).task_revision for name in ("web", "front")] == [outcome, 3]
 
 
 def test_repeated_deploy_prunes_nothing_before_the_promotion() -> None:

@@ -416,7 +416,7 @@ def test_failed_member_rolls_back_the_group_and_its_count(
 def test_dependent_that_keeps_its_version_keeps_its_new_owner(stage: Stage) -> None:
     release(stage, stack(app(owner="", mounts=(DATA,)), other("web")))
     failing = stack(vpn(), app(2, mounts=(DATA,)), other("web", CRASHING), needs="web>app")
-    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
+    release(stage, failing, UpdateState.PAUSED)
     assert serving(stage) == {"vpn": 1, "app": 2, "web": 1}
 
 

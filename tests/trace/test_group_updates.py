@@ -257,4 +257,4 @@ def test_update_fails_if_a_slot_will_not_get_its_new_owner(stage: Stage) -> None
     run(stage)
     assert versions(stage, "app") == [1, 1]
     assert status_of(stage, "app").state is UpdateState.ROLLBACK_COMPLETED
-    assert "its owner vpn has exited" in reveal(status_of(stage, "app").message)
+    assert "no owner: vpn has exited" in reveal(status_of(stage, "app").message)

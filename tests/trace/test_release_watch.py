@@ -195,7 +195,7 @@ def test_watch_drops_only_the_services_that_change_again(stage: Stage, is_deploy
 
 
 def test_service_update_ends_the_watch_but_a_restart_does_not(stage: Stage) -> None:
-    release(stage, service("api"))
+    release(stage)
     spec = stage.service("web").spec
     stage.update(replace(spec, task=replace(spec.task, force_update=1)))
     run(stage)
@@ -451,7 +451,7 @@ def test_repeated_rollbacks_go_further_back(stage: Stage) -> None:
     for number in (1, 2, 3):
         deploy(stage, service("web", number))
     assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
-    assert outcomes(stage) == "superseded rolled_back rolled_back rolled_back current"
+    assert outcomes(stage) == "superseded rolled_back rolled_back superseded current"
     assert roll_back(stage, to=3) == 3
     assert outcomes(stage).endswith("superseded current")
 

@@ -60,24 +60,25 @@ def handle_failure(tx: Transaction, service: Service) -> Service:
     """Decide what follows a rollout that has just paused, and return the service's new row.
 
     Call this in the same transaction, so that clients see no pause before a rollback. If no deploy
-    is rolled back with the service, the service's own failure action applies.
+    is rolled back with the service, it may still be rolled back alone.
     """
     status, name = service.update, service.name
     assert status is not None, service
     stack = tx.get(Stack, service.stack_id or "")
     releases = records.list_open(tx, service.stack_id or "")
     release = next((row for row in releases if _has_applied(row, name)), None)
+    is_abort = service.canary is not None and service.canary.phase.keeps_stable
+    is_kept = release is not None and release.status.keep_on_failure
+    is_due = is_abort or (status.policy.failure_action is FailureAction.ROLLBACK and not is_kept)
     is_optional = False
     if stack and release and release.status.state is UpdateState.UPDATING:
         is_optional = DependencyChecker(tx, stack, release.status, tx.now_ns).is_optional(name)
         if not is_optional:
+            is_due |= rollback.is_due(tx, release, name)
             tx.caller = tx.caller or act_for(tx, release.status.author)
             _take_step(tx, release, partial(rollback.fail, name=name, reason=status.reason))
 
     current = find(tx, Service, service.id)
-    is_abort = service.canary is not None and service.canary.phase.keeps_stable
-    is_kept = release is not None and release.status.keep_on_failure
-    is_due = is_abort or (status.policy.failure_action is FailureAction.ROLLBACK and not is_kept)
     if is_due and current.revision == service.revision and not current.is_removing:
         rollback.roll_back_alone(tx, current)
         current = find(tx, Service, service.id)

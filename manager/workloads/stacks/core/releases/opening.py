@@ -531,9 +531,11 @@ def _join(
         return new  # The deploy removes the service, or has left it as an orphan.
     is_withdrawn = old.canary is not None and old.canary.phase.keeps_stable and new.canary is None
     if is_withdrawn or (progress.is_waiting and name in _list_handing_over(tx, release)):
+        abort = f"first run 'skep service rollback {name}', or " if is_withdrawn else ""
+        remedy = abort + "deploy the stack again"
         raise failed_precondition(
             f"revision {release.number} is waiting for the release of service {name!r}, which this "
-            "change would discard; deploy the stack again, or first roll it back"
+            f"change would discard; {remedy}"
         )
     applied = replace(progress, is_waiting=False, since_ns=tx.now_ns, message="")
     services = tuple(applied if change is progress else change for change in status.services)

@@ -46,6 +46,7 @@ from skep.manager.workloads.resources.core.stack_revisions import (
     record_ending,
     record_failure,
     record_partial,
+    revisions_of,
 )
 from skep.manager.workloads.stacks.core.handover import plan as handover_plan
 from skep.manager.workloads.stacks.core.handover.steps import is_awaited
@@ -58,22 +59,29 @@ def fail(tx: Transaction, stack: Stack, release: Release, name: str, reason: Tex
         # The service's own status reports the failure.
         records.discard(tx, release)
         return
-    service, status = tx.named(Service, name), release.status
+    service = tx.named(Service, name)
     is_aborted = bool(service and service.canary and service.canary.is_aborted_by_user)
     release = records.with_status(release, failed=name, reason=reason, is_aborted=is_aborted)
     record(tx, stack, release)
+    if is_due(tx, release, name):
+        _Rollback(tx, stack, release).start_or_pause()
+    else:
+        pause(tx, release)
+
+
+def is_due(view: View, release: Release, name: str) -> bool:
+    """Return whether the failure of a service calls for the rollback of a deploy."""
+    status, service = release.status, view.named(Service, name)
     specs = (change.after for change in release.changes if change.name == name and change.after)
-    if (
+    action = next((spec.update.failure_action for spec in specs), None)
+    return not (
         status.base_revision is None
         or status.keep_on_failure
         or all(change.name != name for change in status.services)
-        or any(spec.update.failure_action is FailureAction.PAUSE for spec in specs)
+        or action is FailureAction.PAUSE
         # The old tasks are still running, and the new version has not been tried.
-        or (service is not None and lacks_spare_device(service))
-    ):
-        pause(tx, release)
-    else:
-        _Rollback(tx, stack, release).start_or_pause()
+        or (action is None and service is not None and lacks_spare_device(service))
+    )
 
 
 def record(tx: Transaction, stack: Stack, release: Release) -> None:
@@ -170,6 +178,14 @@ class _Rollback:
         for row in (self._services[name] for name in self._retained):
             if is_awaited(tx, row) or (row.handover and not row.handover.retained.is_empty):
                 return f"the handover of {row.name} has not finished"
+        # A replaced release may have renamed a service, and started it under its other name.
+        interim = {c.name for c in self._failed.changes if c.before is None and c.after is None}
+        history = revisions_of(tx, self._stack) if interim else ()
+        for other in (
+            spec for row in history for spec in row.spec.services if spec.name in interim
+        ):
+            if any(c.before and undo.is_handed_over(tx, c.before, other) for c in self._changes):
+                return f"{other.name} may have changed the data of a restored service"
         for spec in (
             change.before for change in self._changes if change.before and change.revision
         ):
