@@ -114,8 +114,8 @@ def test_permanently_failing_spec_pauses_rollout(stage: Stage) -> None:
         0.0 web paused: update paused due to failure or early termination of task web.1b: exit 1
         0.0 web.1b to stop
         0.0 web.1c created, to be ready
-        0.0 web.1c assigned to n1
         0.0 web.2b to stop
+        0.0 web.1c assigned to n1
         0.0 web.1c failed (exit 1)
         0.0 web.1c to stop
         0.0 web.1a shutdown
