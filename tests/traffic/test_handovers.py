@@ -105,6 +105,21 @@ def test_a_rename_a_failed_rename_and_a_rollback_lose_no_request(site: Site) -> 
     assert seen == {"old", "new"}
 
 
+def test_a_paused_rename_takes_a_fix_but_no_second_rename(site: Site) -> None:
+    visitor = Visitor(site, "paused")
+    visitor.start(web=app("old") | visitor.fields)
+    fixed = app("new") | visitor.fields
+    typo = visitor.fields | {
+        "command": ["nosuch", "{{.Task.Address}}"],
+        "deploy": {"mode": "global", "update_config": {"x-healthy-deadline": "3s"}},
+    }
+    assert "paused because" in site.deploy("paused", "--prune", "--keep", site=typo).stderr
+    rejected = site.deploy("paused", "--prune", third=fixed)
+    assert rejected.returncode != 0
+    assert "unfinished handover of revision 2" in rejected.stderr
+    assert visitor.deploy("new", site=fixed) == {"old", "new"}
+
+
 def test_a_proxy_takes_over_from_the_service_that_it_depends_on(site: Site) -> None:
     visitor = Visitor(site, "proxied")
     policy = {"deploy": {"mode": "global", "update_config": {"monitor": "0s"}}}
