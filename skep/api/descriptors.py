@@ -33,6 +33,8 @@ PACKAGE = "skep.v1"
 REMOVED: Mapping[str, tuple[int, ...]] = {
     "CheckBusyResponse": (2,),
     "ListenRecord": (3,),
+    "ListStackRevisionsRequest": (3, 4),
+    "ListStackRevisionsResponse": (3,),
     "RecoveryPlan": (1, 5, 6, 7),
     "ReleaseWatch": (10,),
     "Service": (25,),

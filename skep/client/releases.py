@@ -62,8 +62,7 @@ class SecretUsers(NamedTuple):
         """Return the spec that uses another secret in place of `old`, and whether it is partial."""
         assert self.stack is not None, self.services
         specs = [replace_secret(service.spec, old, name, id_) for service in self.services]
-        is_partial = self.stack.stack.preview is None
-        return build_release(self.stack, specs, partial=is_partial), is_partial
+        return build_release(self.stack, specs)
 
 
 async def group_secret_users(cluster: Cluster, secret: SecretView) -> list[SecretUsers]:

@@ -75,29 +75,29 @@ Progress = Callable[[StackView], Awaitable[None] | None]
 
 
 def build_release(
-    view: StackView, specs: Sequence[ServiceSpec], *, partial: bool, with_jobs: bool = False
-) -> StackSpec:
-    """Return the spec of a deploy that changes only these services of a stack.
+    view: StackView, specs: Sequence[ServiceSpec], *, with_jobs: bool = False
+) -> tuple[StackSpec, bool]:
+    """Return the spec of a deploy that changes only these services, and whether it is partial.
 
     Args:
         view: The stack.
         specs: The new specs of the services.
-        partial: Leave out the other services, for a partial deploy.
         with_jobs: Keep the jobs that share an image with the services.
-
-    Raises:
-        FailedPrecondition: The stack is being updated.
     """
-    stack = view.stack
-    if stack.update is not None and stack.update.state.is_active:
-        advice = f"wait for the update to finish: skep service wait -p {stack.name}"
-        raise FailedPrecondition(f"stack {stack.name!r} is being updated; {advice}")
-    current = (item.service.spec for item in view.services if not item.service.is_removing)
+    stack, update = view.stack, view.stack.unfinished_update
+    pending = {change.name for change in (update.services if update else ()) if change.is_pending}
+    current = [item.service.spec for item in view.services if not item.service.is_removing]
+    current += (spec for spec in stack.spec.services if spec.name in pending)
     released = with_release(stack.spec, current, *specs)
+    if stack.preview is not None:
+        return released, False
     names = [spec.name for spec in specs]
     for spec in specs if with_jobs else ():
         names += list_image_jobs(released.services, spec)
-    return select_services(released, names, no_deps=True) if partial else released
+    try:
+        return select_services(released, names, no_deps=True), True
+    except Rejected as error:
+        raise InvalidArgument(str(error)) from None
 
 
 def _log_notes(response: DeployStackResponse) -> None:
@@ -182,7 +182,7 @@ class Stacks(StackLifecycle):
     ) -> DeployStackResponse:
         """Create or update a stack, without waiting for the rollout.
 
-        If a service fails, the entire stack rolls back to its last complete revision. A service
+        If a service fails, all services of this release return to their earlier specs. A service
         with writable storage stays on its new version once that version has started, unless it sets
         `failure_action: rollback`.
 
@@ -517,8 +517,8 @@ class Stacks(StackLifecycle):
             NotFound: The stack does not exist.
             InvalidArgument: The spec is invalid.
             AlreadyExists: A name or a published port is already in use.
-            FailedPrecondition: The stack is being updated or removed, or a network, volume or image
-                is unusable.
+            FailedPrecondition: The stack is being removed, or a network, volume or image is
+                unusable.
             PermissionDenied: The caller is not allowed to make this change, or it would exceed the
                 caller's quota.
         """
@@ -526,9 +526,7 @@ class Stacks(StackLifecycle):
         is_resolved = resolve_image is ResolveImage.ALWAYS
         if is_resolved and view.stack.preview is not None:
             raise FailedPrecondition("cannot update the image of only one service of a preview")
-        # Deploying the whole stack would start its stopped services.
-        partial = is_resolved or any(item.service.is_stopped for item in view.services)
-        released = build_release(view, [spec], partial=partial, with_jobs=is_resolved)
+        released, partial = build_release(view, [spec], with_jobs=is_resolved)
         return await self.deploy(
             released,
             resolve_image=resolve_image,
@@ -549,7 +547,6 @@ class Stacks(StackLifecycle):
         preview: PreviewSpec | None = None,
         keep_images: bool = False,
         promotion: Promotion | None = None,
-        undo_from: int = 0,
         partial: bool = False,
         choices: FileChoices = NO_CHOICES,
     ) -> PlanStackResponse:
@@ -567,8 +564,6 @@ class Stacks(StackLifecycle):
             preview: Plan the stack as a preview, isolated from other stacks.
             keep_images: Use the images that the services are running instead of those specified.
             promotion: Use the running images of another stack; see `promote`.
-            undo_from: With `rollback`, plan to undo the latest deploy of the stack, which must be
-                at this revision; see `rollback`.
             partial: Leave the stack's other services unchanged; see `deploy`.
             choices: Which version wins where the files of a writable project mount differ from
                 those on its node. Paths are relative to the project directory.
@@ -589,7 +584,6 @@ class Stacks(StackLifecycle):
             prune=prune,
             resolve_image=resolve_image,
             rollback=rollback,
-            undo_from=undo_from,
             partial=partial,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
@@ -682,7 +676,7 @@ class Stacks(StackLifecycle):
         *,
         force: bool = False,
         message: str = "",
-        undo_from: int | None = None,
+        token: str = "",
         choices: FileChoices = NO_CHOICES,
         accept_new_storage: bool = False,
     ) -> DeployStackResponse:
@@ -690,13 +684,12 @@ class Stacks(StackLifecycle):
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
-            revision: The revision to restore in full. By default, only the latest deploy is undone:
-                its services return to their last fully released versions, and later changes stay.
-                Repeated rollbacks go further back.
+            revision: The revision to restore in full. By default, only the release that was last
+                opened or committed is undone. Repeated rollbacks go further back.
             force: Roll back even if that starts an earlier version of a service on data that a
                 later version may have changed.
             message: The reason for the rollback, shown in the stack's history.
-            undo_from: Without `revision`, fail unless this is still the stack's revision.
+            token: The `rollback.token` from `plan_rollback`, to fail if that plan is out of date.
             choices: Which version wins where the files of a writable project mount differ from
                 those on its node. Paths are relative to the project directory.
             accept_new_storage: Confirm that other storage takes the place of a service's data.
@@ -705,69 +698,85 @@ class Stacks(StackLifecycle):
             The stack, which has a new revision number, and which services were changed.
 
         Raises:
-            NotFound: The stack does not exist, the revision is not retained, or there is no
-                default revision.
+            NotFound: The stack does not exist, the revision is not retained, or there is nothing
+                to undo.
             AlreadyExists: A name or a published port of that revision is now in use.
-            FailedPrecondition: The revision can no longer be deployed, the latest deploy cannot be
-                undone without undoing a later change, or the rollback needs `force`. In the last
-                case, `details["downgrades"]` lists the affected services, separated by commas.
+            FailedPrecondition: The revision can no longer be deployed, the release cannot be undone
+                on its own, `token` is out of date, or the rollback needs `force`. In the last case,
+                `details["downgrades"]` lists the affected services, separated by commas.
 
         Example:
             response = await cluster.stacks.rollback("shop")
             await cluster.stacks.wait("shop", revision=response.stack.revision, timeout_s=300)
         """
+        request = replace(
+            await self._build_rollback(ref, revision, choices),
+            reject_downgrade=not force,
+            accept_new_storage=accept_new_storage,
+            rollback_token=token,
+            message=message,
+        )
+        return await self._caller.call("DeployStack", request, DeployStackResponse)
 
-        revisions = await self.history(ref)
-        undo_from = 0 if revision is not None else undo_from or revisions[0].number
-        revision = await self._find_rollback_target(ref) if revision is None else revision
-        for row in revisions:
-            if row.number == revision:
-                request = DeployStackRequest(
-                    request_id=self._caller.ids.new_id(),
-                    spec=row.spec,
-                    prune=True,
-                    # The stored spec is already pinned to digests.
-                    resolve_image=ResolveImage.NEVER,
-                    keep_on_failure=True,
-                    rollback=True,
-                    reject_downgrade=not force,
-                    rollback_to=revision,
-                    choices=choices,
-                    accept_new_storage=accept_new_storage,
-                    undo_from=undo_from,
-                    message=message,
-                )
-                return await self._caller.call("DeployStack", request, DeployStackResponse)
-        raise NotFound(missing_revision(ref, revision, revisions, await self.service_history(ref)))
-
-    async def _find_rollback_target(self, ref: str) -> int:
-        request = ListStackRevisionsRequest(stack=ref, undo=True)
-        return (
-            await self._caller.call("ListStackRevisions", request, ListStackRevisionsResponse)
-        ).restores
-
-    async def list_downgrades(self, ref: str, revision: int | None = None) -> tuple[str, ...]:
-        """List the services that would require `force` to roll back.
+    async def plan_rollback(
+        self, ref: str, revision: int | None = None, *, choices: FileChoices = NO_CHOICES
+    ) -> PlanStackResponse:
+        """Compute what `rollback` would do, without changing anything.
 
         Args:
             ref: Name, ID, or unique ID prefix of the stack.
-            revision: The revision to roll back to; see `rollback`.
+            revision: The revision to restore in full; see `rollback`.
+            choices: Which version of a file in a writable mount wins; see `rollback`.
 
         Returns:
-            The names of the services.
+            The planned changes. Its `rollback` has the revisions that are undone, the services that
+                require `force`, and the token that applies only this plan.
 
         Raises:
-            NotFound: The stack does not exist, or there is no default revision.
-            FailedPrecondition: The latest deploy cannot be undone on its own.
+            NotFound: The stack or the revision does not exist, or there is nothing to undo.
+            AlreadyExists: A name or a published port of that revision is now in use.
+            FailedPrecondition: The cluster's state does not allow the rollback.
+
+        Example:
+            plan = await cluster.stacks.plan_rollback("shop")
+            await cluster.stacks.rollback("shop", token=plan.rollback.token)
         """
-        request = ListStackRevisionsRequest(stack=ref, rollback_to=revision or 0, undo=not revision)
-        response = await self._caller.call(
-            "ListStackRevisions", request, ListStackRevisionsResponse
+        request = PlanStackRequest(deploy=await self._build_rollback(ref, revision, choices))
+        return await self._caller.call("PlanStack", request, PlanStackResponse)
+
+    async def _build_rollback(
+        self, ref: str, revision: int | None, choices: FileChoices
+    ) -> DeployStackRequest:
+        if revision is None:
+            stack = await self.get(ref)
+            spec, undo_from = StackSpec(name=stack.name), stack.revision
+        else:
+            revisions = await self.history(ref)
+            specs = {row.number: row.spec for row in revisions}
+            if revision not in specs:
+                services = await self.service_history(ref)
+                raise NotFound(missing_revision(ref, revision, revisions, services))
+            spec, undo_from = specs[revision], 0
+        return DeployStackRequest(
+            request_id=self._caller.ids.new_id(),
+            spec=spec,
+            prune=True,
+            # Stored specs are already pinned to digests.
+            resolve_image=ResolveImage.NEVER,
+            keep_on_failure=True,
+            rollback=True,
+            rollback_to=revision or 0,
+            undo_from=undo_from,
+            choices=choices,
         )
-        return response.downgrades
 
     async def status(
-        self, ref: str, *, allow_stale: bool = False, deadline_s: float | None = None
+        self,
+        ref: str,
+        *,
+        allow_stale: bool = False,
+        deadline_s: float | None = None,
+        revision: int = 0,
     ) -> StackView:
         """Get a stack's status.
 
@@ -777,6 +786,7 @@ class Stacks(StackLifecycle):
                 This works without a leader.
             deadline_s: Deadline for this call, including retries. Defaults to the client's
                 deadline.
+            revision: Report only the release of this revision; see `StackView.revision`.
 
         Returns:
             The stack with its services, status, verdict, warnings and URLs.
@@ -788,10 +798,18 @@ class Stacks(StackLifecycle):
             view = await cluster.stacks.status("shop")
             print(view.status, view.warnings)
         """
-        return (await self.overview(ref, allow_stale=allow_stale, deadline_s=deadline_s)).stacks[0]
+        response = await self.overview(
+            ref, allow_stale=allow_stale, deadline_s=deadline_s, revision=revision
+        )
+        return response.stacks[0]
 
     async def overview(
-        self, ref: str | None = None, *, allow_stale: bool = False, deadline_s: float | None = None
+        self,
+        ref: str | None = None,
+        *,
+        allow_stale: bool = False,
+        deadline_s: float | None = None,
+        revision: int = 0,
     ) -> ListServicesResponse:
         """Get the status of stacks and services in a single read.
 
@@ -802,6 +820,7 @@ class Stacks(StackLifecycle):
                 This works without a leader.
             deadline_s: Deadline for this call, including retries. Defaults to the client's
                 deadline.
+            revision: Report only the release of this revision; see `StackView.revision`.
 
         Returns:
             The views of the stacks and of the services.
@@ -811,7 +830,11 @@ class Stacks(StackLifecycle):
         """
         host = self._caller.current.rpartition(":")[0].strip("[]")
         request = ListServicesRequest(
-            stack=ref, allow_stale=allow_stale, include_stacks=True, dialed_host=host
+            stack=ref,
+            allow_stale=allow_stale,
+            include_stacks=True,
+            dialed_host=host,
+            revision=revision,
         )
         response = await self._caller.call(
             "ListServices", request, ListServicesResponse, deadline_s=deadline_s
@@ -850,7 +873,7 @@ class Stacks(StackLifecycle):
         revision: int | None = None,
         pause_for_budget: bool = False,
     ) -> StackView:
-        """Wait until a stack's latest deploy succeeds or fails.
+        """Wait until a deploy, or every open release of a stack, succeeds or fails.
 
         The wait also ends if a manual release is ready; see `StackView.awaiting_promotion`.
 
@@ -859,13 +882,12 @@ class Stacks(StackLifecycle):
             timeout_s: How long to wait. A timeout does not cancel the update.
             stable_s: How long the stack must stay successful.
             progress: Called with the stack after each poll, and awaited if it is a coroutine.
-            revision: The revision that a deploy returned. By default, later deploys are followed.
+            revision: The revision that a deploy returned. By default, all releases are awaited.
             pause_for_budget: Restart the timeout while a disruption budget blocks progress.
 
         Returns:
-            The last view. Its `warnings` list the problems that did not fail the deploy. If
-                `revision` completed just before another deploy, the view describes that later
-                deploy.
+            The last view. Its `warnings` list the problems that did not fail the deploy, and
+                `excluded` the services of other releases that were not awaited.
 
         Raises:
             RolledBack: The update failed, and the previous revision is running again.
@@ -886,7 +908,9 @@ class Stacks(StackLifecycle):
         waiter, deadline = StackWaiter(stable_s, revision), clock.now() + timeout_s
         while (remaining_s := deadline - clock.now()) > 0 or waiter.view is None:
             try:
-                view = await self.status(ref, deadline_s=max(remaining_s, POLL_INTERVAL_S))
+                view = await self.status(
+                    ref, deadline_s=max(remaining_s, POLL_INTERVAL_S), revision=revision or 0
+                )
             except (Unavailable, OutcomeUnknown):
                 if waiter.view is None:
                     raise

@@ -318,7 +318,7 @@ class Stacks(Blocking[stacks.Stacks]):
     history = blocking(stacks.Stacks.history)
     service_history = blocking(stacks.Stacks.service_history)
     rollback = blocking(stacks.Stacks.rollback)
-    list_downgrades = blocking(stacks.Stacks.list_downgrades)
+    plan_rollback = blocking(stacks.Stacks.plan_rollback)
     status = blocking(stacks.Stacks.status)
     overview = blocking(stacks.Stacks.overview)
     why = blocking(stacks.Stacks.why)

@@ -46,7 +46,7 @@ class StackWaiter:
 
     Args:
         stable_s: How long the stack must stay successful.
-        revision: The revision to wait for, or None to follow later deploys.
+        revision: The revision to wait for, or None to wait for all releases.
     """
 
     def __init__(self, stable_s: float, revision: int | None = None) -> None:
@@ -65,8 +65,7 @@ class StackWaiter:
         stack, update, held_s = view.stack, view.stack.update, now - self._verdict_since
         if view.verdict is StackVerdict.REMOVED:
             raise self.removed_error(stack.name)
-        if self._revision is not None and _has_finished_alone(view, self._revision):
-            return True
+        self._reject_abandoned(view)
         if view.awaiting_promotion:
             _reject_paused_canaries(view)
             return True
@@ -84,6 +83,17 @@ class StackWaiter:
         if view.verdict is not StackVerdict.PENDING and held_s >= HOLD_S:
             raise _service_failure(view)
         return False
+
+    def _reject_abandoned(self, view: StackView) -> None:
+        """Raise WaitError if the deploy has failed, but the view is about another release."""
+        stack, revision, deploy = view.stack, self._revision, view.stack.last_deploy
+        if revision not in (None, view.revision, stack.revision):
+            message = f"revision {revision} was superseded by revision {stack.revision}"
+            raise Superseded(f"{stack.name}: {message}", view.services)
+        is_reported = stack.update is None or stack.update.state.is_rollback
+        failure = deploy.rollback_message if deploy and revision in (None, deploy.revision) else ""
+        if failure and not is_reported:
+            raise RolledBack(f"{stack.name}: {failure}", view.services)
 
     def _reject_undone(self, view: StackView) -> None:
         """Raise Superseded if a user's rollback has undone one of the deploy's changes."""
@@ -124,25 +134,6 @@ class StackWaiter:
         return timeout_error(self.view, timeout_s)
 
 
-def _has_finished_alone(view: StackView, revision: int) -> bool:
-    """Return whether a deploy has succeeded while the stack's status is about another release.
-
-    Raises:
-        WaitError: It has been superseded or rolled back instead.
-    """
-    stack, update, deploy = view.stack, view.stack.update, view.stack.last_deploy
-    if stackstatus.is_superseded(stack, revision):
-        if stack.complete_revision == revision:
-            return True
-        message = f"{stack.name}: revision {revision} was superseded by revision {stack.revision}"
-        raise Superseded(message, view.services)
-    if update is None or deploy is None or deploy.revision != revision:
-        return False
-    if deploy.rollback_message and not update.state.is_rollback:
-        raise RolledBack(f"{stack.name}: {deploy.rollback_message}", view.services)
-    return deploy.is_partial and deploy.is_committed and update.revision != revision
-
-
 def is_finishing(view: StackView) -> bool:
     """Return whether all of a deploy's services have converged, so that it is about to complete."""
     update = view.stack.update
@@ -181,7 +172,7 @@ def timeout_error(view: StackView, timeout_s: float) -> NotConverged:
 
 def _service_failure(view: StackView) -> WaitError:
     """Return the error for a service-level failure, as opposed to a failed stack update."""
-    tolerated = {warning.service for warning in view.warnings}
+    tolerated = {*view.excluded, *(warning.service for warning in view.warnings)}
     failed, messages = [], []
     for service in view.services:
         verdict = stackstatus.service_verdict(view.stack, service)

@@ -119,15 +119,6 @@ def has_failed(update: StackUpdate) -> bool:
     return update.state.is_paused or (is_over and is_automatic_rollback(update))
 
 
-def is_superseded(stack: Stack, revision: int) -> bool:
-    """Return whether a later deploy has replaced `revision`.
-
-    An automatic rollback does not count as a later deploy.
-    """
-    deploy = stack.last_deploy
-    return stack.revision != revision and (deploy is None or deploy.revision != revision)
-
-
 def desired_revision(stack: Stack, view: ServiceView) -> int:
     """Return a service's desired revision according to its stack's spec.
 

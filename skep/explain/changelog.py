@@ -2,7 +2,7 @@
 
 The changes come from the revisions of the services, because a stack's spec states only what was
 requested. A deploy may never reach a service, or may undo a `service update`. The summaries name
-fields, but never their values.
+fields, but no confidential values.
 """
 
 from __future__ import annotations
@@ -11,14 +11,18 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from skep.domain.base import Struct, replace
+from skep.domain.messages.planning import PlannedChange, PlanStackResponse
 from skep.domain.revisions import is_same_definition, is_service_number
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain import diff
-from skep.explain.stacks import partial_note
+from skep.explain.stacks import partial_note, with_reason
 from skep.explain.text import join_names, pluralize
+
+# The number of fields that the plan of a rollback names for each service.
+FIELDS_LIMIT = 8
 
 
 class Release(Struct, frozen=True, kw_only=True):
@@ -76,6 +80,38 @@ def describe_revisions(revisions: Sequence[Revision]) -> dict[int, str]:
         changes = "" if before is None else _summarize_change(before.spec, row.spec)
         summaries[row.number] = "; ".join(filter(None, (row.note, changes))) or "updated"
     return summaries
+
+
+def describe_planned_rollback(name: str, plan: PlanStackResponse, target: int | None) -> list[str]:
+    """Return a line for what a rollback undoes, and one for each service that it changes."""
+    numbers = [str(number) for number in plan.rollback.undoes]
+    undone = f"revision{'s' if len(numbers) > 1 else ''} {', '.join(numbers)}"
+    goals = [f"restore revision {target}"] * bool(target) + [f"undo {undone}"] * bool(numbers)
+    lines = [f"the rollback of {name} will {' and '.join(goals) or 'undo its latest deploy'}"]
+    for item in (item for item in plan.services if item.change is not PlannedChange.NONE):
+        if item.new is None:
+            effect = "will be removed"
+        elif item.old is None:
+            effect = f"will be recreated from revision {item.restores}"
+        elif item.change is PlannedChange.RESTART:
+            effect = "will be restarted"
+        else:
+            fields = join_names(
+                [*map(_name_change, diff.changes(item.old, item.new))], FIELDS_LIMIT
+            )
+            effect = with_reason(
+                f"will go from revision {item.revision} to {item.restores}", fields
+            )
+        lines.append(f"{item.name} {effect}")
+    return lines
+
+
+def _name_change(change: diff.Change) -> str:
+    if change.old is None or change.new is None:
+        return f"{change.field} {'added' if change.old is None else 'removed'}"
+    # Other values may be confidential, and the output of a rollback often ends up in a CI log.
+    is_shown = change.field in ("image", "deploy.replicas")
+    return f"{change.field} {change.old} -> {change.new}" if is_shown else change.field
 
 
 def _summarize_change(old: ServiceSpec, new: ServiceSpec) -> str:

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 import msgspec
 
 from skep.domain.messages.control import StackView
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain import failing_requests
@@ -67,7 +66,7 @@ def explain(
             summary=f"revision {stack.revision}, down",
             findings=render_findings([down], cli_flags),
         )
-    findings = [] if stack.update is None else _update_findings(stack, stack.update, now_ns)
+    findings = [] if stack.update is None else _update_findings(view, stack.update, now_ns)
     findings += [*regressions, *watch_findings(stack, now_ns)]
     is_rolled_back = stack.update is not None and is_automatic_rollback(stack.update)
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
@@ -140,14 +139,15 @@ def _counts(stack_view: StackView) -> str:
     return f"{converged} of {total} services converged" if total else "no services"
 
 
-def _update_findings(stack: Stack, update: StackUpdate, now_ns: int) -> list[Observation]:
+def _update_findings(view: StackView, update: StackUpdate, now_ns: int) -> list[Observation]:
     """Return findings for the progress or failure of a stack's update."""
+    stack = view.stack
     name, reason = stack.name, with_reason("", failure(update))
     ago = f"{format_duration(now_ns - (update.finished_at_ns or update.started_at_ns))} ago"
     elapsed = format_duration(now_ns - update.started_at_ns)
     partial = update.partial
     base = update.base_revision if partial is None else partial.rollback_to
-    target, effect = suggest_rollback(stack) or (0, "")
+    target, effect = suggest_rollback(view) or (0, "")
     arguments = {"revision": str(target)} if target else {}
     rollback = command(rollback_command(name, target), "rollback-stack", name, **arguments)
     rollback_advice = f"to {effect}: " + rollback if effect else Advice()

@@ -13,7 +13,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.revisions import is_service_number
 from skep.domain.rows.objects import Revision, Service
-from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
 from skep.domain.stackstatus import desired_revision, is_automatic_rollback
@@ -225,29 +225,26 @@ def describe_rollback(update: StackUpdate) -> Text:
     return "partially " + message + "; " + update.partial.message if update.partial else message
 
 
-def suggest_rollback(stack: Stack) -> tuple[int, str] | None:
+def suggest_rollback(view: StackView) -> tuple[int, str] | None:
     """Return the manual rollback that undoes a stack's unfinished or partly rolled back deploy.
 
     Returns:
         The revision for `--to`, or 0 for the default rollback, and what that does. None if there is
             nothing to roll back.
     """
-    update = stack.update
+    stack, update = view.stack, view.stack.update
     if update is None or stack.is_down:
         return None
     if not update.base_revision:
         last = stack.complete_revision if update.state.is_on_trial else 0
         return (last, f"start revision {last}, which was taken down") if last else None
-    if update.partial is not None and update.state.is_rollback:
-        return 0 if update.kept else update.partial.rollback_to, "roll back"
-    if not update.state.is_on_trial:
+    if update.partial is None and not update.state.is_on_trial:
         return None
-    failed = [change.revision for change in update.services if change.name == update.failed]
-    if update.base_revision == stack.revision or failed not in ([], [stack.revision]):
-        # The default rollback would undo another deploy.
-        base = update.base_revision
-        return base, f"restore all of revision {base}, without any later changes"
-    return 0, "undo the latest deploy"
+    if view.latest_release == update.revision != update.base_revision:
+        return 0, f"undo revision {update.revision}"
+    # The default rollback would undo another release.
+    base = update.base_revision if update.partial is None else update.partial.rollback_to
+    return base, f"restore all of revision {base}, without any later changes"
 
 
 def rollback_command(name: str, target: int) -> str:

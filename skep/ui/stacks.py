@@ -21,7 +21,6 @@ from skep.domain import bundles, shipping
 from skep.domain.base import Struct
 from skep.domain.checks.project import is_project_path
 from skep.domain.checks.service import check_stack
-from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.options.option import with_value
 from skep.domain.project import below, contains, lineage
@@ -29,10 +28,9 @@ from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath
 from skep.errors import Rejected
 from skep.explain import diff as differ
+from skep.explain.changelog import describe_planned_rollback
 from skep.explain.stacks import (
     downgrade_warning,
-    missing_revision,
-    no_rollback_target,
     rollback_command,
 )
 from skep.explain.text import join_names
@@ -274,30 +272,18 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     """Plan a stack rollback to an earlier revision."""
     stack = await cluster.stacks.get(require_str(params, "ref"))
     await require_permission(cluster, stack=stack.name)
-    history = await cluster.stacks.history(stack.id)
-    specs = {row.number: row.spec for row in history}
     target = optional_int(params, "revision") or None
-    revision, undo_from = (
-        target or await cluster.stacks._find_rollback_target(stack.id),
-        0 if target else stack.revision,
-    )
-    if revision is None:
-        raise BadRequest(no_rollback_target(stack.name, history))
-    spec = specs.get(revision)
-    if spec is None:
-        changes = await cluster.stacks.service_history(stack.id)
-        raise BadRequest(missing_revision(stack.name, revision, history, changes))
-    plan = await cluster.stacks.plan(
-        spec, prune=True, resolve_image=ResolveImage.NEVER, rollback=True, undo_from=undo_from
-    )
-    services = await compute(_describe_services, plan)
-    downgrades = await cluster.stacks.list_downgrades(stack.id, target)
+    try:
+        plan = await cluster.stacks.plan_rollback(stack.id, target)
+    except client.NotFound as error:
+        raise BadRequest(error.message) from None
+    services, downgrades = await compute(_describe_services, plan), plan.rollback.downgrades
     changed = [service for service in plan.services if service.change is not PlannedChange.NONE]
-    goal = f"revision {revision}" if target else f"revision {revision}, keeping any later changes"
     return Plan(
         effects=(
             *([downgrade_warning(downgrades)] if downgrades else []),
-            f"{stack.name} will be rolled back to {goal}; volume data is not affected",
+            *await compute(describe_planned_rollback, stack.name, plan, target),
+            "volume data is not affected",
             *await describe_plan(cluster, plan),
             *(
                 line
@@ -315,7 +301,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
             stack.id,
             target,
             force=bool(downgrades),
-            undo_from=undo_from,
+            token=plan.rollback.token,
             accept_new_storage=plan.has_new_storage,
         ),
     )

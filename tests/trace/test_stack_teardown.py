@@ -129,7 +129,7 @@ def test_a_failed_deploy_does_not_return_to_what_was_taken_down(stage: Stage) ->
         stage.fail(stage.tasks("migrate")[-1].name)
         pass_time(stage)
         assert (status(stage).verdict, stage.stack().revision) == (StackVerdict.FAILED, release)
-        assert suggest_rollback(stage.stack()) == (1, "start revision 1, which was taken down")
+        assert suggest_rollback(status(stage)) == (1, "start revision 1, which was taken down")
     undo(stage)
     assert (release_of(stage, "web"), release_of(stage, "db")) == ("1", "1")
     assert stage.stack().fallback_revision == stage.stack().revision

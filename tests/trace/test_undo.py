@@ -31,7 +31,6 @@ from skep.domain.spec.service import (
     ServiceSpec,
     UpdatePolicy,
 )
-from skep.domain.stackstatus import evaluate
 from skep.errors import CallError
 from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.canary import abort_service, promote_service
@@ -39,6 +38,7 @@ from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.workloads.resources.core.outcomes import list_stack_history
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core.releases.status import read_report
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
@@ -301,10 +301,11 @@ def test_failed_deploy_leaves_an_earlier_canary_and_hotfix_alone(undecided: Stag
     assert stack_update(undecided).awaiting_promotion == ("api",)
     assert outcomes(undecided).startswith("superseded awaiting_promotion")
     tables = undecided.store.tables
-    view = evaluate(undecided.stack(), [service_view(tables, row) for row in tables.all(Service)])
+    view = read_report(tables, undecided.stack(), 4).evaluate(
+        [service_view(tables, row) for row in tables.all(Service)]
+    )
     with pytest.raises(RolledBack, match="rolled back to revision 3 because web failed"):
         StackWaiter(0.0, revision=4).is_done(view, 0.0)
-    assert StackWaiter(0.0).is_done(view, 0.0)
     promote(undecided)
     watch = undecided.stack().active_watch
     assert watch is not None
@@ -363,7 +364,8 @@ def test_manual_rollback_of_a_hotfix_releases_nothing_that_waits(stage: Stage) -
     for version, worker in ((1, 1), (2, 1), (2, 3)):
         services = (api(version), web(version), service("worker", worker))
         deploy(stage, *services, dependencies=NEEDS_API)
-    assert suggest_rollback(stage.stack()) == (0, "undo the latest deploy")
+    view = read_report(stage.store.tables, stage.stack()).evaluate(())
+    assert suggest_rollback(view) == (1, "restore all of revision 1, without any later changes")
     roll_back(stage)
     assert serving(stage, "api", "web", "worker") == ["1+2", "1", "1"]
     abort(stage)

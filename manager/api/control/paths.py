@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Mapping
 from typing import TypeVar
 
-from skep.domain.base import NodeId, Struct
+from skep.domain.base import NodeId, Struct, replace
 from skep.domain.hostpaths import find_path_uses
 from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.control import DeployStackRequest, RollbackServiceRequest
@@ -27,7 +27,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import StackSpec
-from skep.errors import Rejected, Retryable
+from skep.errors import CallError, Rejected, Retryable
 from skep.explain.recovery import describe_unknown
 from skep.manager.api.control.core.comparisons import list_queries
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
@@ -46,6 +46,8 @@ from skep.manager.workloads.mounts.core.path_survey import (
     paths_to_probe,
 )
 from skep.manager.workloads.mounts.core.stored_content import Digests, PartIds
+from skep.manager.workloads.resources.core.find import find
+from skep.manager.workloads.stacks.core.deploy_scope import plan_undo
 from skep.runtime.actor import run_concurrently
 from skep.runtime.env import Env
 
@@ -82,6 +84,12 @@ class PathProber:
         Raises:
             CallError: The cluster has no quorum, or an unknown node may have a volume.
         """
+        if isinstance(request, DeployStackRequest) and request.rollback and request.undo_from:
+            # An invalid request fails later, once it has been authorized.
+            with contextlib.suppress(CallError, Rejected), self._meter.time(caller):
+                stack = find(self._store.tables, Stack, request.spec.name)
+                scope = plan_undo(self._store.tables, stack, request.undo_from)
+                request = replace(request, spec=scope.spec)
         if not _has_storage(self._store.tables, request):
             is_deploy = isinstance(request, DeployStackRequest)
             return await work, PathSurvey(is_allowed=is_deploy and not is_limited(caller))

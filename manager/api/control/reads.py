@@ -55,9 +55,8 @@ from skep.manager.workloads.resources.core.status import with_phase
 from skep.manager.workloads.resources.core.status_cache import StatusCache, with_data_problems
 from skep.manager.workloads.resources.core.urls import UrlFinder
 from skep.manager.workloads.stacks.core import oneoffs
-from skep.manager.workloads.stacks.core.deploy_scope import plan_undo
 from skep.manager.workloads.stacks.core.docker_stacks import find_failure
-from skep.manager.workloads.stacks.core.releases.downgrades import downgraded_services
+from skep.manager.workloads.stacks.core.releases.status import read_report
 from skep.runtime.env import Env
 
 Read = Callable[[Any], Struct | Awaitable[Struct]]
@@ -198,11 +197,13 @@ class Reads:
         # Read the stacks first, so that a finished update is never paired with stale services.
         ref = request.stack
         stacks = self._rows(Stack) if ref is None else (find(self._tables, Stack, ref),)
+        revision = 0 if ref is None else request.revision
+        reports = [read_report(self._tables, stack, revision) for stack in stacks]
         response = await self._shared_list(ref)
         groups = stackstatus.group_by_stack(response.services)
         views = [
-            replace(stackstatus.evaluate(stack, groups.get(stack.id, ())), services=())
-            async for stack in with_pauses(self._env, stacks)
+            report.evaluate(groups.get(report.stack.id, ()))
+            async for report in with_pauses(self._env, reports)
         ]
         if ref is not None:
             finder = UrlFinder(self._tables, request.dialed_host)
@@ -304,18 +305,9 @@ class Reads:
         if rows and (failure := find_failure(self._tables, stack)):
             # This is not stored until the next revision.
             rows[0] = replace(rows[0], failure=failure, abandoned_at_ns=rows[0].updated_at_ns)
-        target = next((row.spec for row in rows if row.number == request.rollback_to), None)
-        written, restored = None, None
-        if request.undo:
-            scope = plan_undo(self._tables, stack, stack.revision)
-            target, written, restored = scope.spec, scope.written, scope.restored
         return control.ListStackRevisionsResponse(
             revisions=outcomes.list_stack_history(self._tables, stack, rows),
             version=self._version,
-            restores=0 if restored is None else restored.number,
-            downgrades=()
-            if target is None
-            else downgraded_services(self._tables, stack, target, written),
         )
 
     async def _list_git_sources(self, request: ListGitSourcesRequest) -> ListGitSourcesResponse:

@@ -17,7 +17,7 @@ from skep.cli.cluster.service_wait import (
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
 from skep.cli.views import convergence
-from skep.cli.views.deploy import REMOVED, Changes, list_failing_routes
+from skep.cli.views.deploy import REMOVED, Changes, find_awaited, list_failing_routes
 from skep.client import Cluster, NotFound
 from skep.client.convergence import has_crashed, is_stalled
 from skep.client.wait import default_timeout_s, timeout_error
@@ -25,13 +25,13 @@ from skep.domain.messages.control import DeployStackResponse, ServiceView, Stack
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.jobs import RunState
-from skep.domain.stackstatus import is_automatic_rollback, is_settled, is_superseded
+from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain.stacks import failure as failure_of
 from skep.explain.stacks import rollback_command, suggest_rollback, warning_lines
 from skep.explain.text import format_duration, format_time, printable
 
 
-async def wait(  # noqa: PLR0913 - three are options
+async def wait(  # noqa: PLR0913 - four are options
     cluster: Cluster,
     stack: Stack,
     limits: WaitLimits,
@@ -39,10 +39,11 @@ async def wait(  # noqa: PLR0913 - three are options
     stable_s: float,
     quiet: bool = False,
     deploy: DeployStackResponse | None = None,
+    revision: int | None = None,
 ) -> StackView:
     """Wait until a stack's rollout succeeds, fails or awaits promotion, and print the result.
 
-    `deploy` defaults to the stack's latest deploy.
+    Without a `deploy` or the `revision` of an open release, this waits for all releases.
 
     Raises:
         Failure: The rollout failed or timed out.
@@ -59,15 +60,16 @@ async def wait(  # noqa: PLR0913 - three are options
             timeout_s=timeout_s,
             stable_s=stable_s,
             progress=reporter.report,
-            revision=None if deploy is None else stack.revision,
+            revision=revision if deploy is None else find_awaited(deploy),
             pause_for_budget=limits.is_default,
         )
         reporter.close()
     except client.WaitError as error:
-        if (update := (reporter.stack or stack).update) and is_automatic_rollback(update):
+        assert reporter.view is not None, stack.name
+        if (update := reporter.view.stack.update) and is_automatic_rollback(update):
             # The lines describe the restored versions, which would look like a success.
             reporter.progress.display.done()
-        failure = await _explain(cluster, error, reporter.stack or stack, deploy)
+        failure = await _explain(cluster, error, reporter.view, deploy)
         raise reporter.with_removed_service(failure, error) from None
     finally:
         reporter.progress.finish()
@@ -84,12 +86,7 @@ async def _conclude(
 ) -> None:
     """Wait for the pruned services, and print the warnings and then the outcome."""
     display, changes = reporter.progress.display, reporter.changes
-    if deploy is not None and is_superseded(view.stack, stack.revision):
-        display.done(
-            f"verify: revision {stack.revision} completed; "
-            f"revision {view.stack.revision} has been deployed since"
-        )
-        return
+    changes.removed = tuple(name for name in changes.removed if name not in view.excluded)
     await _print_notes(cluster, view, deploy, changes)
     # The failures from before a change may have ended, although they are still reported.
     for line in list_failing_routes(view, stack.updated_at_ns if changes.finished else 0):
@@ -117,7 +114,7 @@ async def _print_notes(
     cluster: Cluster, view: StackView, deploy: DeployStackResponse | None, changes: Changes
 ) -> None:
     """Print the warnings and notes that precede the outcome."""
-    excluded = {warning.service for warning in view.warnings} | set(view.waiting)
+    excluded = {warning.service for warning in view.warnings} | {*view.waiting, *view.excluded}
     declared = {spec.name for spec in view.stack.spec.services}
     converged = [
         item
@@ -173,7 +170,7 @@ class Reporter:
         self.progress = RolloutProgress(cluster, quiet=quiet)
         self.changes = changes
         self.quiet = quiet
-        self.stack: Stack | None = None
+        self.view: StackView | None = None
         self._cluster = cluster
         self._limits = limits
         self._stable_s = stable_s
@@ -183,7 +180,7 @@ class Reporter:
 
     async def report(self, view: StackView) -> None:
         """Display the stack's progress. Raises NotConverged if it has stalled for too long."""
-        self.stack, update, now = view.stack, view.stack.update, self._cluster.clock.now()
+        self.view, update, now = view, view.stack.update, self._cluster.clock.now()
         active = update if update is not None and update.state.is_active else None
         self.progress.busy_stops.observe(view.services)
         await self._save_evidence(view)
@@ -203,6 +200,7 @@ class Reporter:
             item
             for item in view.services
             if item.service.name not in waiting
+            and item.service.name not in view.excluded
             and not (is_settled(item) and item.service.name not in self.changes.pending)
             # The stack's line reports the rollback.
             and not (is_rollback and not self.progress.display.is_terminal)
@@ -232,7 +230,7 @@ class Reporter:
 
     def with_removed_service(self, failure: Failure, error: client.WaitError) -> Failure:
         """Add logs and next steps to a failure, if the rollback has removed the failed service."""
-        name, stack = self._failed, self.stack
+        name, stack = self._failed, self.view.stack if self.view else None
         remaining = {item.service.name for item in error.views if not item.service.is_removing}
         if isinstance(error, client.RolledBack) and stack and name and name not in remaining:
             note = f"{name} was removed with its logs; to inspect it, deploy again with --keep"
@@ -263,14 +261,14 @@ class Reporter:
 
 
 async def _explain(
-    cluster: Cluster, error: client.WaitError, stack: Stack, deploy: DeployStackResponse | None
+    cluster: Cluster, error: client.WaitError, view: StackView, deploy: DeployStackResponse | None
 ) -> Failure:
     """Convert a wait error to a `Failure` that includes task logs and next steps for the stack."""
-    update = stack.update
+    stack, update = view.stack, view.stack.update
     partial = None if update is None else update.partial
-    # Other deploys may have continued after the rollback. `rollback` would undo one of them.
-    is_resumed = isinstance(error, client.RolledBack) and stack.unfinished_update is not None
-    is_rollback = is_resumed or (update is not None and update.state.is_rollback)
+    # The view describes another release, which needs no advice.
+    is_other = isinstance(error, client.RolledBack) and stack.unfinished_update is not None
+    is_rollback = is_other or (update is not None and update.state.is_rollback)
     # Changing a single service would make it drift from the stack's spec.
     failure = await explain_failure(
         cluster, error, restart=partial is None and not is_rollback, rollback=partial is None
@@ -278,7 +276,7 @@ async def _explain(
     if deploy is not None and is_rollback:
         failure.evidence += await _completed_job_notes(cluster, deploy.stack)
     has_changed = deploy is None or bool(deploy.created or deploy.updated or deploy.removed)
-    if is_resumed or (suggestion := suggest_rollback(stack)) is None:
+    if is_other or (suggestion := suggest_rollback(view)) is None:
         return failure
     command, effect = rollback_command(stack.name, suggestion[0]), suggestion[1]
     if partial is not None:

@@ -183,7 +183,7 @@ async def _wait(cluster: Cluster, source: GitSource, timeout_s: float | None) ->
         raise failure_with_message(error, _describe_error(error)) from None
     if attempt.commit != source.confirmed_commit:
         output.warn(f"commit {attempt.commit[:12]} has been pushed since, and is deployed instead")
-    stack = await cluster.stacks.get(source.id)
+    stack = (await cluster.stacks.status(source.id, revision=attempt.revision)).stack
     deploy = DeployStackResponse(stack=replace(stack, revision=attempt.revision or stack.revision))
     if attempt.state is AttemptState.DEPLOYED and stack.update is not None:
         changes = [change for change in stack.update.services if not change.is_restarted]

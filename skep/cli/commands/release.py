@@ -15,10 +15,10 @@ from skep.cli.parser.everyday import LATEST, LIVE, HistoryOptions, RollbackOptio
 from skep.cli.terminal import output
 from skep.cli.views.changes import show_changes
 from skep.cli.views.table import show
-from skep.client import Cluster, FailedPrecondition
+from skep.client import Cluster
 from skep.domain.rows.stacks import StackRevision
 from skep.explain import releases, text
-from skep.explain.changelog import Release, list_releases
+from skep.explain.changelog import Release, describe_planned_rollback, list_releases
 from skep.explain.mounts import mount_notes
 from skep.explain.stacks import describe_kept, downgrade_warning, missing_revision
 from skep.explain.text import ago, to_seconds
@@ -118,30 +118,22 @@ def rollback(options: RollbackOptions) -> None:
 
 
 async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions) -> None:
+    plan = await cluster.stacks.plan_rollback(name, options.to, choices=options.choices)
+    for line in describe_planned_rollback(name, plan, options.to):
+        output.note(text.printable(line))
+    if (downgrades := plan.rollback.downgrades) and not options.force:
+        output.warn(downgrade_warning(downgrades))
+        deletion.confirm(f"Roll back {name} anyway?", "nothing was rolled back")
     send = partial(
         cluster.stacks.rollback,
         name,
         options.to,
-        force=options.force,
+        force=options.force or bool(downgrades),
         message=options.message,
+        token=plan.rollback.token,
         choices=options.choices,
     )
-    try:
-        response = await deletion.send_confirmed(send, options)
-    except FailedPrecondition as error:
-        if "downgrades" not in error.details:
-            raise
-        # Pin the target, so that a deploy during the prompt cannot change it.
-        revisions = await cluster.stacks.history(name)
-        revision = (
-            await cluster.stacks._find_rollback_target(name) if options.to is None else options.to
-        )
-        warning = downgrade_warning(error.details["downgrades"].split(","))
-        output.note(f"skep: warning: {warning}")
-        question = f"Roll back {name} to revision {revision} anyway?"
-        deletion.confirm(question, "nothing was rolled back")
-        send = partial(send, force=True, undo_from=revisions[0].number)
-        response = await deletion.send_confirmed(send, options)
+    response = await deletion.send_confirmed(send, options)
     stack = response.stack
     kept = describe_kept(() if stack.update is None else stack.update.kept)
     output.note(f"rolling back {stack.name} as revision {stack.revision}{kept}")

@@ -457,7 +457,7 @@ async def roll_back(
     from skep.cli.commands import canary
 
     before = (await cluster.services.get(ref)).service
-    stack = await canary.find_deploying_stack(cluster, before.id) if before.canary else None
+    deploy = await canary.find_deploy(cluster, before.id) if before.canary else None
     send = partial(cluster.services.rollback, before.id, revision=revision, choices=choices)
     service = await deletion.send_confirmed(send, options)
     await _override_budget(cluster, service, options)
@@ -471,7 +471,7 @@ async def roll_back(
     release = service.update.canary if before.canary and service.update else None
     if release is not None and release.is_aborted_by_user and not options.detach:
         output.notes(service.notes)
-        await canary.follow_abort(cluster, service, stack, options)
+        await canary.follow_abort(cluster, service, deploy, options)
         return
     async with _storage_notes(cluster, [service], options):
         await _wait(cluster, [service], options, before.spec.rollback)

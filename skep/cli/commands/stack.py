@@ -39,7 +39,7 @@ from skep.cli.parser.stack import (
 )
 from skep.cli.terminal import output
 from skep.cli.views import shown
-from skep.cli.views.deploy import Changes, list_failing_routes, url_lines
+from skep.cli.views.deploy import Changes, find_awaited, list_failing_routes, url_lines
 from skep.client import Cluster, conflicts
 from skep.client.adapters.git import NO_CHECKOUT, read_checkout
 from skep.domain.base import replace
@@ -230,10 +230,10 @@ async def _report_detached(
 ) -> StackView:
     """Print the changes that a deploy has started, and how to wait for them."""
     stack = response.stack
-    view = await cluster.stacks.status(stack.id)
-    # The changes behind an earlier deploy's canary do not start until it is promoted.
+    view = await cluster.stacks.status(stack.id, revision=find_awaited(response))
+    # The deploy may repeat one whose canary is already waiting.
     is_held = bool(view.awaiting_promotion)
-    started = [] if is_held else list(Changes(stack, response).list_started())
+    started = [] if is_held else list(Changes(stack, response).list_started(view))
     _note(started)
     await stack_wait.print_retention_notes(cluster, response)
     if not started:

@@ -54,7 +54,7 @@ _TOP_LEVEL_COMMANDS = (
     ("plan", "plan.plan", "stack.plan", "show what 'skep up' would change"),
     ("why", "why.why", "everyday.why", "explain why services are not running, or are slow"),
     ("history", "history.history", "everyday.history", "list revisions, or compare them"),
-    ("rollback", "release.rollback", "everyday.rollback", "undo the latest deploy"),
+    ("rollback", "release.rollback", "everyday.rollback", "undo the latest release"),
     ("stack", "", "stack.stack", "manage stacks (groups of services deployed together)"),
     ("network", "", "network.network", "manage networks"),
     ("ingress", "", "network.ingress", "manage HTTP and HTTPS routing to services"),

@@ -230,7 +230,7 @@ def rollback(command: Parser) -> None:
     """Add the options of `skep rollback`."""
     command.options_type = RollbackOptions
     _services(command, "only roll back these services (default: the whole project)")
-    text = "revision to restore in full (default: undo the latest deploy, and keep later changes)"
+    text = "revision to restore in full (default: undo the latest deploy, update or promotion)"
     command.value("--to", "REVISION", text, type=count)
     command.value("-m --message", "TEXT", "reason to show in the history", default="")
     text = "do not prompt before starting an earlier version of a service on newer data"

@@ -41,7 +41,8 @@ class Changes:
             self.pending = dict.fromkeys(deploy.created, CREATED)
             self.pending |= dict.fromkeys(deploy.updated, UPDATED)
             self.removed = deploy.removed
-        self._add_unfinished(stack, set(update.awaiting_promotion if update else ()))
+        else:
+            self._add_unfinished(stack, set(update.awaiting_promotion if update else ()))
 
     def observe(self, view: StackView) -> list[str]:
         """Return a line for each change that has finished since the previous view."""
@@ -52,7 +53,7 @@ class Changes:
         tolerated = {warning.service for warning in view.warnings}
         has_succeeded = view.verdict is StackVerdict.SUCCEEDED
         lines = []
-        for item in view.select(self.pending.keys() - tolerated - set(view.waiting)):
+        for item in view.select(self.pending.keys() - {*tolerated, *view.waiting, *view.excluded}):
             name = item.service.name
             if has_succeeded or _is_done(item):
                 action = self.pending.pop(name)
@@ -69,21 +70,26 @@ class Changes:
                 action = CREATED if change.before is None else UPDATED
                 self.pending.setdefault(change.name, RESTARTED if change.is_restarted else action)
 
-    def list_started(self) -> Iterator[str]:
+    def list_started(self, view: StackView) -> Iterator[str]:
         """Yield a line for each change, for a command that does not wait for them."""
+        self._add_unfinished(view.stack, set())
         for name, action in (*self.pending.items(), *((name, REMOVED) for name in self.removed)):
             yield f"{action.removesuffix('ed')}ing {name}"
 
     def summarize(self, view: StackView, *, is_deploy: bool) -> str:
         """Return the outcome of a rollout that has succeeded."""
         stack, tolerated = view.stack, {warning.service for warning in view.warnings}
-        services = view.select({spec.name for spec in stack.spec.services} - tolerated)
+        services = view.select(
+            {spec.name for spec in stack.spec.services} - {*tolerated, *view.excluded}
+        )
         unchanged = [item for item in services if item.service.name not in self.finished]
         counts = Counter(self.finished.values())
         parts = [f"{counts[action]} {action}" for action in ACTIONS if counts[action]]
         state = "is degraded" if any(item.is_degraded for item in services) else "converged"
         outcome = f"{state} on revision {stack.revision}"
-        if is_deploy and not (parts or tolerated):
+        if view.excluded or view.revision not in (0, stack.revision):
+            outcome = f"completed revision {view.revision}"
+        elif is_deploy and not (parts or tolerated):
             outcome = describe_unchanged(stack.revision, self._mounts)
         if not (is_deploy and parts):
             parts = [pluralize(len(services), "service")]
@@ -93,12 +99,21 @@ class Changes:
             parts.append(f"{len(unchanged)} unchanged{skipped}")
         if tolerated:
             parts.append(f"{len(tolerated)} with warnings")
-        idle = {
+        notes = {
             "stopped": [item.service.name for item in services if item.service.is_stopped],
             "sleeping": [item.service.name for item in services if item.service.is_sleeping],
+            "in another unfinished release": list(view.excluded),
         }
-        suffix = "".join(f"; {word}: {join_names(names)}" for word, names in idle.items() if names)
+        suffix = "".join(f"; {word}: {join_names(names)}" for word, names in notes.items() if names)
         return f"verify: stack {stack.name} {outcome}: {', '.join(parts)}{suffix}"
+
+
+def find_awaited(deploy: DeployStackResponse) -> int:
+    """Return the revision to wait for. A deploy that repeats an open release waits for that."""
+    stack, requested = deploy.stack, {*deploy.created, *deploy.updated, *deploy.unchanged}
+    update = stack.update
+    changes = update.services if update and update.state.is_active and not deploy.removed else ()
+    return max((c.revision for c in changes if c.name in requested), default=0) or stack.revision
 
 
 def _is_done(view: ServiceView) -> bool:

@@ -339,6 +339,8 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
     """The `next_page_token` of the previous page."""
     dialed_host: str = ""
     """The IP address at which the client reaches a manager. `StackView.urls` prefer it."""
+    revision: int = 0
+    """With `stack`, limit its view to the release of this revision; see `StackView.revision`."""
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -487,6 +489,14 @@ class StackView(Struct, frozen=True, kw_only=True):
     """If the stack makes no more progress until a user promotes services, their names."""
     urls: tuple[ServiceUrl, ...] = ()
     """Where the caller can reach the services. Omitted in a list of all stacks."""
+    revision: int = 0
+    """The requested revision, if the verdict and `stack.update` describe its release. It is 0 if
+    they describe the whole stack, as they do once another request has superseded that release.
+    """
+    excluded: tuple[str, ...] = ()
+    """With `revision`, the services of other unfinished releases, which the verdict ignores."""
+    latest_release: int = 0
+    """The revision that a rollback without a target starts with, or 0 if there is none."""
 
     def select(self, names: Collection[str]) -> tuple[ServiceView, ...]:
         """Return the stack's services with these names."""
@@ -638,7 +648,7 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """For a rollback, the revision that `spec` comes from. Defaults to the latest match."""
     undo_from: int = 0
     """For a rollback without an explicit target, the stack's current revision. Managers then undo
-    its latest deploy and keep later changes; `spec` only tells them which host paths to probe.
+    the release that was last opened or committed, and use only the name from `spec`.
     """
     message: str = ""
     """Describes the release in the stack's history. Managers reduce it to one line of at most 500
@@ -660,6 +670,8 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """Confirm that services start with other storage in place of their data. Otherwise, such a
     change fails with FAILED_PRECONDITION and the detail "new-storage".
     """
+    rollback_token: str = ""
+    """The `PlannedRollback.token` of a plan. The rollback fails if that plan is out of date."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -667,10 +679,6 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
 
     stack: str
     allow_stale: bool = False
-    rollback_to: int = 0
-    """The revision to check for `downgrades`, or 0 to skip the check."""
-    undo: bool = False
-    """Check a rollback without an explicit target for `downgrades` instead."""
     paginate: bool = False
     """Return a large list in several pages. Otherwise, a list of more than 8 MiB is an error."""
     page_token: str = ""
@@ -682,14 +690,8 @@ class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
 
     revisions: tuple[StackRevision, ...] = ()
     version: int = 0
-    downgrades: tuple[str, ...] = ()
-    """The services that a rollback to `rollback_to` would downgrade on data written by a later
-    version.
-    """
     next_page_token: str = ""
     """Token for the next page. Empty on the last page."""
-    restores: int = 0
-    """With `undo`, the revision that the rollback returns to, apart from other releases."""
 
 
 class ScaledDown(Struct, frozen=True, kw_only=True):

@@ -71,6 +71,21 @@ class PlannedService(Struct, frozen=True, kw_only=True):
     """Why the disruption budget would currently keep the update waiting, or "" if it would not."""
     is_canary: bool = False
     """Whether the change is a canary or blue-green release."""
+    revision: int = 0
+    """In the plan of a rollback, the revision that has `old`, or 0 if there is none."""
+    restores: int = 0
+    """In the plan of a rollback, the revision that `new` comes from."""
+
+
+class PlannedRollback(Struct, frozen=True, kw_only=True):
+    """What a manual rollback undoes."""
+
+    undoes: tuple[int, ...] = ()
+    """The revisions that it undoes, starting with the one that was last opened or committed."""
+    downgrades: tuple[str, ...] = ()
+    """The services that it starts on data that a later version may have changed."""
+    token: str = ""
+    """Pass it as `DeployStackRequest.rollback_token` to apply only this plan."""
 
 
 class PlanStackResponse(Struct, frozen=True, kw_only=True):
@@ -104,6 +119,8 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """With `all_errors`, the errors in the order of the checks. Only `spec_notes` is then set."""
     has_new_storage: bool = False
     """Whether the deploy needs `accept_new_storage`. The warnings have the reason."""
+    rollback: PlannedRollback = PlannedRollback()
+    """Empty unless the deploy is a rollback."""
 
 
 class SelectedService(Struct, frozen=True, kw_only=True):

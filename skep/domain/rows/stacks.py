@@ -58,7 +58,6 @@ class DeployResult(Struct, frozen=True, kw_only=True):
     release_id: str = ""
     is_partial: bool = False
     """Whether it applied only some services, so that other releases do not concern it."""
-    is_committed: bool = False
     rollback_message: Text = ""
     """Set if an automatic rollback has undone any of its specs."""
 

@@ -63,7 +63,7 @@ def test_a_rollback_does_not_downgrade_data(cluster: LocalCluster, tmp_path: Pat
         assert "ledger_db is down" in broken_db.stderr
         assert "skep rollback -p ledger  " in broken_db.stderr
 
-        assert cluster.sdk.stacks.list_downgrades("ledger", 3) == ("ledger_db",)
+        assert cluster.sdk.stacks.plan_rollback("ledger", 3).rollback.downgrades == ("ledger_db",)
         unconfirmed = cluster.run("rollback", "-p", "ledger")
         assert unconfirmed.returncode == Exit.USAGE
         assert "earlier version of ledger_db" in unconfirmed.stderr

@@ -13,6 +13,7 @@ from skep.cli.errors import Exit
 from skep.client import connect
 from skep.domain.base import replace
 from skep.domain.messages import control as c
+from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.errors import CallError, Code
 from skep.ui.changes import plan_or_apply
 from tests.support.inprocess import ADDRESSES
@@ -24,18 +25,18 @@ from tests.support.ui import plan_and_apply
 def upgraded(shell: Shell) -> Shell:
     """A stack at revision 2, with managers that consider every rollback a downgrade of clock."""
     for text in (STACK, STACK.replace("tick", "tock")):
-        assert shell.skep(f"stack deploy -d -c {shell.file(text)} shop") == 0, shell.err
+        assert shell.skep(f"stack deploy -c {shell.file(text)} shop") == 0, shell.err
 
     def reject(request: c.DeployStackRequest) -> None:
         if request.reject_downgrade:
             raise CallError(Code.FAILED_PRECONDITION, "downgrade", {"downgrades": "shop_clock"})
 
-    def flag(request: c.ListStackRevisionsRequest) -> c.ListStackRevisionsResponse:
-        response = shell.cluster.call("ListStackRevisions", request, c.ListStackRevisionsResponse)
-        return replace(response, downgrades=("shop_clock",) if request.undo else ())
+    def flag(request: PlanStackRequest) -> PlanStackResponse:
+        plan = shell.cluster.call("PlanStack", request, PlanStackResponse)
+        return replace(plan, rollback=replace(plan.rollback, downgrades=("shop_clock",)))
 
     shell.cluster.transport.intercept("DeployStack", reject)
-    shell.cluster.transport.intercept("ListStackRevisions", flag)
+    shell.cluster.transport.intercept("PlanStack", flag)
     return shell
 
 

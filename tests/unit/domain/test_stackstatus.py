@@ -12,7 +12,7 @@ from skep.domain.rows.problems import Cause, Phase, Problem, ProblemCode
 from skep.domain.rows.updates import PartialRollback, StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import ServiceMode, StackSpec, UpdatePolicy
-from skep.domain.stackstatus import evaluate, has_failed, is_superseded
+from skep.domain.stackstatus import evaluate, has_failed
 from tests.unit.manager.states import make_service, make_spec, make_stack
 
 WEB = make_spec("web")
@@ -119,13 +119,3 @@ def test_failed_update_decides_the_verdict(
 def test_update_has_not_failed_until_its_rollback_ends() -> None:
     assert has_failed(FAILED)
     assert not has_failed(replace(FAILED, state=UpdateState.ROLLBACK_STARTED))
-
-
-@pytest.mark.parametrize(
-    ("update", "expected"),
-    [(FAILED, False), (replace(FAILED, revision=3), True), (COMPLETE, True), (None, True)],
-)
-def test_revision_is_superseded_by_anything_but_its_own_rollback(
-    update: StackUpdate | None, expected: bool
-) -> None:
-    assert is_superseded(replace(STACK, revision=4, update=update), 2) is expected

@@ -8,11 +8,12 @@ from graphlib import TopologicalSorter
 from skep.domain.base import TaskId, pairs, replace
 from skep.domain.groups import find_groups, owner_in
 from skep.domain.members import keeps_members_up
-from skep.domain.messages.control import MountOutcome
+from skep.domain.messages.control import DeployStackRequest, MountOutcome
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.messages.planning import (
     PlanError,
     PlannedChange,
+    PlannedRollback,
     PlannedService,
     PlanStackRequest,
     PlanStackResponse,
@@ -43,7 +44,11 @@ from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core.consequences import list_warnings
 from skep.manager.workloads.resources.core.files import create_config, create_secret
-from skep.manager.workloads.stacks.core.releases.downgrades import with_rollback_notes
+from skep.manager.workloads.stacks.core.deploy_scope import find_scope, identify_rollback
+from skep.manager.workloads.stacks.core.releases.downgrades import (
+    downgraded_services,
+    with_rollback_notes,
+)
 
 NewId = Callable[[], str]
 
@@ -71,10 +76,12 @@ def plan_stack(
     written = [rows for rows in tx.rows() if not _only_records_paths(*rows)]
     update = None if not written else response.stack.update
     changes = {} if update is None else {change.name: change for change in update.services}
+    earlier = old.update.services if old and old.update else ()
     planned = {
         name: _plan_service(tx, response.stack.spec, before.get(name), change)
         for name, change in changes.items()
-        if name in (*response.created, *response.updated) or change.is_restarted
+        if name in (*response.created, *response.updated)
+        or (change.is_restarted and change not in earlier)
     }
     planned = _with_followers(tx, response.stack.spec, planned)
     # Dependencies are updated first.
@@ -92,7 +99,7 @@ def plan_stack(
     created = (
         after.name for old, after in tx.rows() if old is None and isinstance(after, Config | Secret)
     )
-    return PlanStackResponse(
+    plan = PlanStackResponse(
         services=tuple(services),
         networks_created=response.networks_created,
         files_created=tuple(sorted(created)),
@@ -108,6 +115,32 @@ def plan_stack(
         is_changed=any(old != after for old, after in written if isinstance(after, Stack))
         or any(item.change is not PlannedChange.NONE for item in services),
     )
+    return _with_rollback(tx, old, deploy, plan) if old and deploy.rollback else plan
+
+
+def _with_rollback(
+    tx: Transaction, old: Stack, request: DeployStackRequest, plan: PlanStackResponse
+) -> PlanStackResponse:
+    """Add what a rollback undoes and restores to its plan."""
+    before = Transaction(tx.base, tx.now_ns)
+    before.caller = tx.caller
+    scope = find_scope(before, request)
+    base = 0 if scope.restored is None else scope.restored.number
+    undone = scope.undone if request.undo_from else ()
+    targets = {change.name: change.revision for release in undone for change in release.changes}
+
+    def with_revisions(item: PlannedService) -> PlannedService:
+        row = before.named(Service, item.name)
+        revision = 0 if row is None else row.revision
+        restores = revision if item.new == item.old else targets.get(item.name) or base
+        return replace(item, revision=revision, restores=restores)
+
+    rollback = PlannedRollback(
+        undoes=tuple(dict.fromkeys(release.number for release in scope.undone)),
+        downgrades=downgraded_services(before, old, scope.spec, scope.written),
+        token=identify_rollback(before, old, scope),
+    )
+    return replace(plan, services=tuple(map(with_revisions, plan.services)), rollback=rollback)
 
 
 def with_all_errors(tx: Transaction, plan: Callable[[], PlanStackResponse]) -> PlanStackResponse:

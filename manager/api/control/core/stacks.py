@@ -251,6 +251,7 @@ class _Deploy:
         writer.update_partners(skipped={*applied, *removed})
         evidence_notes = warn_of_missing_evidence(tx, writer.updated)
         notes = self._opening.open(stack, writer.before, removed) if all(results) else ()
+        others = self._opening.list_continued() if _is_revised(tx, stack) else ()
         return DeployStackResponse(
             stack=stack,
             evidence_notes=evidence_notes,
@@ -260,11 +261,16 @@ class _Deploy:
             created=tuple(writer.created),
             updated=tuple(writer.updated),
             unchanged=tuple(writer.unchanged),
-            removed=removed,
+            removed=tuple(name for name in removed if name not in others),
             retained=tuple(sorted({*self._orphans} - {*removed, *request.spec.omitted})),
             scaled_down=tuple(writer.scaled_down),
             retained_jobs=tuple(writer.retained_jobs),
         )
+
+
+def _is_revised(tx: Transaction, stack: Stack) -> bool:
+    old = tx.base.get(Stack, stack.id)
+    return old is None or old.revision != stack.revision
 
 
 def _mark_abandoned_images(
@@ -323,7 +329,9 @@ class _ServiceWriter:
     def _write(self, spec: ServiceSpec, field: str) -> None:
         service = self._tx.named(Service, spec.name)
         self.old[spec.name] = None if service is None else service.spec
-        if spec.name in self._waiting:
+        if spec.name in self._waiting and _is_revised(self._tx, self._stack):
+            self.unchanged.append(spec.name)  # Its change belongs to another release.
+        elif spec.name in self._waiting:
             # This repeats a deploy that is still in progress, so just wait for it.
             (self.created if service is None else self.updated).append(spec.name)
         elif service is None and self._is_rollback and spec.runs_on_deploy:

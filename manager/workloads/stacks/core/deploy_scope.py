@@ -6,6 +6,7 @@ and a rollback without one undoes only the latest release.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
@@ -21,8 +22,10 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
+from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.workloads.authorization.core import permissions
+from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core import partial_deploy
 from skep.manager.workloads.stacks.core.releases import undo
@@ -82,11 +85,16 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
     if request.partial:
         selected = frozenset(service.name for service in request.spec.services)
         return DeployScope(spec, partial_deploy.is_checked(tx, stack, request), selected)
+    if stack is None and (request.undo_from or request.rollback_token):
+        raise CallError(Code.NOT_FOUND, f"stack {request.spec.name!r} not found")
     if stack is None or not request.rollback:
         return DeployScope(spec)
     if request.undo_from:
         scope = plan_undo(tx, stack, request.undo_from)
         unchecked = [] if scope.is_checked else [scope.spec]
+        for index, restored in enumerate(scope.spec.services):
+            # The specs are already pinned, but an image may have been deleted.
+            with_digest(tx, restored, f"spec.services[{index}]")
     else:
         target = _without_digests(spec)
         rows = [row for row in revisions_of(tx, stack) if _without_digests(row.spec) == target]
@@ -94,9 +102,20 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
         unchecked = [row.spec for row in rows if not row.is_checked]
         undone = undo.list_later(tx, stack, rows[0]) if rows else ()
         scope = DeployScope(spec, not unchecked, restored=rows[0] if rows else None, undone=undone)
+    if request.rollback_token not in ("", identify_rollback(tx, stack, scope)):
+        raise failed_precondition(
+            f"stack {stack.name!r} has changed since this rollback was planned; "
+            f"check its history, and try again: skep history -p {stack.name}"
+        )
     for stored in unchecked:
         _check_unchecked_jobs(tx, stored)
     return scope
+
+
+def identify_rollback(view: View, stack: Stack, scope: DeployScope) -> str:
+    """Return a token that changes with every new spec, and with the releases that are undone."""
+    state = stack.id, next_stack_number(view, stack), sorted(row.id for row in scope.undone)
+    return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 
 
 def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:

@@ -40,7 +40,7 @@ def reject_chains(view: View, stack: Stack, spec: StackSpec, planned: Handovers)
             raise failed_precondition(
                 f"service {new.name!r} cannot take over from {old!r} during the unfinished "
                 f"handover of revision {number}; let that release finish, deploy a fix that keeps "
-                f"its service names, or roll it back: skep rollback -p {stack.name}"
+                f"its service names, or roll it back (see: skep why -p {stack.name})"
             )
 
 

@@ -65,6 +65,10 @@ class DeployOpening:
                 self._continued.append((release, unfinished))
                 self.waiting |= {c.name for c in release.status.services if c.is_pending}
 
+    def list_continued(self) -> set[str]:
+        """Return the unfinished services of the releases that continue on their own."""
+        return {name for _, unfinished in self._continued for name in unfinished}
+
     def _touches(self, release: Release, change: SpecChange) -> bool:
         """Return whether the request changes or retries an unfinished change."""
         spec = self._specs.get(change.name)

@@ -156,8 +156,6 @@ def commit(tx: Transaction, stack: Stack, release: Release) -> None:
     records.save_as_latest(tx, watch.start(tx, stack, release))
 
     stack, others = records.get_stack(tx, stack.id), records.list_open(tx, stack.id)
-    if stack.last_deploy is not None and stack.last_deploy.release_id == release.id:
-        stack = replace(stack, last_deploy=replace(stack.last_deploy, is_committed=True))
     if all(row.kind in (ReleaseKind.UPDATE, ReleaseKind.RESTART) for row in others):
         stack = replace(stack, complete_revision=stack.revision)
     tx.update(stack)

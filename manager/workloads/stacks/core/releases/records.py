@@ -183,7 +183,7 @@ def _summarize(tx: Transaction, changed: Release, *, was_shown: bool) -> None:
     stack = get_stack(tx, changed.stack_id)
     releases, update, deploy = list_releases(tx, stack.id), stack.update, stack.last_deploy
     if shown := list(filter(_is_shown, releases)):
-        update = _merge_statuses(shown)
+        update = merge_statuses(shown)
     elif was_shown:
         update = changed.status
         if update.state.is_rollback and deploy and deploy.revision > changed.number:
@@ -199,7 +199,7 @@ def _summarize(tx: Transaction, changed: Release, *, was_shown: bool) -> None:
         tx.update(replace(stack, update=update, watch=watch))
 
 
-def _merge_statuses(releases: Sequence[Release]) -> StackUpdate:
+def merge_statuses(releases: Sequence[Release]) -> StackUpdate:
     """Return the status of the release that needs the most attention, with the changes of all."""
     statuses = [release.status for release in releases]
     lead = min(statuses, key=lambda item: (bool(item.awaiting_promotion), item.state.is_paused))
