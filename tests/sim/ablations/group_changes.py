@@ -9,8 +9,8 @@ import pytest
 from skep.manager.workloads.authorization.core import groups as authorization
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.resources.core import groups
-from skep.manager.workloads.stacks.core import stack_updates
 from skep.manager.workloads.stacks.core.group_order import GroupOrder
+from skep.manager.workloads.stacks.core.releases import progress
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.group_changes import ACCEPTED, KEPT, MIXED, UNPAIRED
 
@@ -30,7 +30,7 @@ GROUP_CHANGES = {
         GroupOrder, "is_left_to_nodes", lambda *_: False, "the update finishes"
     ),
     "a pruned dependent makes way for new members": _ablate(
-        stack_updates, "list_displaced", lambda *_: [], KEPT
+        progress, "list_displaced", lambda *_: [], KEPT
     ),
     "members scale together": _ablate(groups, "scale_partners", lambda *_: [], UNPAIRED),
     "every write leaves groups valid": _ablate(

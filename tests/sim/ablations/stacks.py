@@ -11,11 +11,12 @@ from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.stacks.core import (
     dependencies,
-    partial_rollback,
     removal,
-    stack_rollback,
-    stack_updates,
-    teardown,
+)
+from skep.manager.workloads.stacks.core.releases import progress as release_progress
+from skep.manager.workloads.stacks.core.releases import (
+    rollback,
+    watch,
 )
 from tests.sim.ablations.ablation import Ablation
 
@@ -27,7 +28,14 @@ def _ignore_dependencies(patch: pytest.MonkeyPatch) -> None:
 
 def _roll_back_only_failed_service(patch: pytest.MonkeyPatch) -> None:
     """After a failure, roll back only the service that failed."""
-    patch.setattr(stack_rollback, "_roll_back_service", lambda *_: None)
+    restore = rollback._restore
+    patch.setattr(
+        rollback,
+        "_restore",
+        lambda tx, row, *rest: (
+            bool(row.update and row.update.state.is_paused) and restore(tx, row, *rest)
+        ),
+    )
 
 
 def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
@@ -37,7 +45,7 @@ def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
 
 def _downgrading(patch: pytest.MonkeyPatch) -> None:
     """Roll back every service, even if a newer version has written to its storage."""
-    patch.setattr(partial_rollback, "protected_revision", lambda *_: None)
+    patch.setattr(rollback, "protected_revision", lambda *_: None)
 
 
 def _trusting_reports(patch: pytest.MonkeyPatch) -> None:
@@ -47,7 +55,7 @@ def _trusting_reports(patch: pytest.MonkeyPatch) -> None:
 
 def _unwatched(patch: pytest.MonkeyPatch) -> None:
     """Do not watch a release after its rollout."""
-    patch.setattr(stack_updates, "start_watch", lambda *_: None)
+    patch.setattr(watch, "start", lambda _, __, release: release)
 
 
 def _blaming_dependents(patch: pytest.MonkeyPatch) -> None:
@@ -67,7 +75,7 @@ def _counting_separately(patch: pytest.MonkeyPatch) -> None:
 
 def _continuing_release(patch: pytest.MonkeyPatch) -> None:
     """Let a release continue after its stack has been taken down."""
-    patch.setattr(teardown, "_end_release", lambda _, stack: stack)
+    patch.setattr(release_progress, "interrupt", lambda *_: None)
 
 
 def _unordered_teardown(patch: pytest.MonkeyPatch) -> None:

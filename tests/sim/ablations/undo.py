@@ -1,48 +1,55 @@
-"""Ablations of the records from which rollbacks derive their targets."""
+"""Ablations of the rules for overlapping releases and their rollbacks."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from skep.domain import reverts, undo
-from skep.domain.rows.objects import Service
-from skep.manager.workloads.resources.core.stack_revisions import Lineage
-from skep.manager.workloads.stacks.core import provenance
+from skep.domain.base import replace
+from skep.domain.rows.objects import Revision, Service
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.workloads.stacks.core.releases import opening, rollback
 from tests.sim.ablations.ablation import Ablation
-
-# The checker of stack rollbacks may notice the wrong target first.
-_RELEASED = ("was never released", "did not restore")
-_UNDONE = ("of a later step",)
-
-
-def _forget_released_versions(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(provenance, "find_lineage", lambda *_: Lineage())
 
 
 def _restore_any_revision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Service, "released_revision", property(lambda service: service.revision))
 
 
-def _restore_whole_stack(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(undo, "revert_stack", lambda before, *_: (before, {}))
+def _leave_in_earlier_release(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(opening, "_detach", lambda *_: None)
 
 
-def _restore_whole_service(patch: pytest.MonkeyPatch) -> None:
-    for module in (reverts, undo):
-        patch.setattr(module, "revert_service", lambda before, *_: before)
+def _join_silently(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(opening.DeployOpening, "_touches", lambda *_: True)
+    patch.setattr(opening.DeployOpening, "_warn", lambda *_: ())
+
+
+def _merge_labels(patch: pytest.MonkeyPatch) -> None:
+    restore = rollback._restore
+
+    def merge(tx: Transaction, service: Service, target: Revision, *rest: Any) -> bool:
+        spec = replace(target.spec, labels=service.spec.labels)
+        return restore(tx, service, replace(target, spec=spec), *rest)
+
+    patch.setattr(rollback, "_restore", merge)
 
 
 UNDO = {
-    "a stack rolls back to released versions": Ablation(
-        _forget_released_versions, "undecided", range(3, 20), _RELEASED
+    "a rollback restores a released version": Ablation(
+        _restore_any_revision, "undecided", range(20), ("was never released", "did not restore")
     ),
-    "a service rolls back to a released version": Ablation(
-        _restore_any_revision, "undecided", range(20), _RELEASED
+    "a rollback restores whole specs": Ablation(
+        _merge_labels,
+        "undecided",
+        range(20),
+        ("is not that of revision", "that never ran", "did not restore"),
     ),
-    "undoing a deploy keeps later deploys": Ablation(
-        _restore_whole_stack, "undecided", range(20), _UNDONE
+    "a hotfix is not undone with another release": Ablation(
+        _join_silently, "undecided", range(20), ("of a later step",)
     ),
-    "undoing a deploy keeps later changes to its services": Ablation(
-        _restore_whole_service, "undecided", range(20), (*_UNDONE, *_RELEASED)
+    "a service belongs to at most one open release": Ablation(
+        _leave_in_earlier_release, "undecided", range(20), ("open releases",)
     ),
 }

@@ -19,10 +19,14 @@ class AutoUpdateChecker:
         self._report = report
         self._seen: set[str] = set()
         self._watched_until_ns: dict[int, int] = {}
+        self._decided: set[int] = set()
         self._rolled_back: set[str] = set()
 
     def check(self, view: View, stack: Stack) -> None:
         """Check the new revisions of a stack. Call this at least once per revision."""
+        if stack.update is None or not stack.update.state.is_active:
+            self._decided.add(stack.revision)
+        self._decided.add(stack.complete_revision)
         if stack.watch is not None:
             self._watched_until_ns[stack.watch.revision] = stack.watch.ends_at_ns
         if f"{stack.id}.{stack.revision}" in self._seen:
@@ -31,8 +35,7 @@ class AutoUpdateChecker:
         for row in (row for row in rows.values() if row.id not in self._seen):
             self._seen.add(row.id)
             if row.restores:
-                undone = (rows[number] for number in row.undoes)
-                self._rolled_back |= set().union(*map(_list_images, undone)) - _list_images(row)
+                self._rolled_back |= _list_images(rows[row.predecessor]) - _list_images(row)
             elif IMAGE_UPDATE in row.author:
                 self._check_update(rows[row.predecessor], row)
 
@@ -40,7 +43,9 @@ class AutoUpdateChecker:
         subject = f"the image update in revision {new.number}"
         if _without_digests(old) != _without_digests(new):
             self._report(f"{subject} changes more than digests")
-        if old.is_unfinished or new.created_at_ns < self._watched_until_ns.get(old.number, 0):
+        if old.number not in self._decided or new.created_at_ns < self._watched_until_ns.get(
+            old.number, 0
+        ):
             self._report(f"{subject} interrupts an undecided release")
         if _list_images(new) & self._rolled_back:
             self._report(f"{subject} repeats an image that was rolled back")

@@ -36,6 +36,7 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.operations import (
     Operation,
 )
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.users import AuditEntry, User, UserRole
 from skep.domain.spec.service import PROCESS, ServiceSpec
@@ -100,6 +101,8 @@ class PermissionChecker:
                 self._grant_to_watcher(tx, new)
                 # The run of a restore may have only what the requester could grant now.
                 self._check_specs(tx, old, new, self._restore_authors.get(new.one_off.restore_id))
+            elif isinstance(new, Release) and author is not None:
+                self._authors.setdefault((new.stack_id, new.status.revision), []).append(author)
             elif isinstance(new, Service | Stack | StackRevision):
                 self._check_specs(tx, old, new, author)
 
@@ -129,13 +132,11 @@ class PermissionChecker:
 
     def _check_specs(
         self,
-        view: View,
+        view: Transaction,
         old: Object | None,
         new: Service | Stack | StackRevision,
         author: Identity | None,
     ) -> None:
-        if author is not None and isinstance(new, Stack) and new.update is not None:
-            self._authors.setdefault((new.id, new.update.revision), []).append(author)
         for spec in _list_new_specs(old, new):
             stack = self._find_stack(view, new) or ""
             for privilege in _list_privileges(spec):
@@ -164,18 +165,24 @@ class PermissionChecker:
             if _grant_key(spec, stack, privilege) not in self._granted:
                 self._fail(f"{where} {spec.name} has {privilege} {UNGRANTED}")
 
-    def _check_deferred(self, view: View, service: Service) -> None:
+    def _check_deferred(self, view: Transaction, service: Service) -> None:
         """Check a spec that has never run against its author's current permissions."""
         is_finished_run = service.one_off is not None and service.one_off.finished_at_ns is not None
         if is_finished_run and not any(_list_privileges(service.spec)):
             return  # A finished run releases everything that it used.
         stack = view.get(Stack, service.stack_id or "")
-        if stack is None or stack.update is None:
+        # The same step may end the release.
+        rows = (
+            *view.releases_of(service.stack_id or ""),
+            *view.base.releases_of(service.stack_id or ""),
+        )
+        release = next((r for r in rows if r.is_open and service.name in r.list_names()), None)
+        if stack is None or release is None:
             self._fail(f"the leader gives {service.name} a spec {UNGRANTED}")
             return
         # A service keeps the ports that it was already granted.
         needed = [p for p in _list_privileges(service.spec) if p[0] != "port"]
-        authors = self._authors.get((stack.id, stack.update.revision), [])
+        authors = self._authors.get((stack.id, release.status.revision), [])
         if authors and not any(
             self._may_grant(view, author, stack.name, ("stack", stack.name))
             and all(self._may_grant(view, author, stack.name, privilege) for privilege in needed)
@@ -240,7 +247,7 @@ class PermissionChecker:
                 return None if service is None else self._find_stack(view, service)
             case Service() | Network() if row.stack_id is None:
                 return dict(row.spec.labels).get("com.docker.stack.namespace", "")
-            case Service() | Network() | StackRevision():
+            case Service() | Network() | StackRevision() | Release():
                 stack = view.get(Stack, row.stack_id or "")
                 return self._stack_names.get(row.stack_id or "") if stack is None else stack.name
         return None

@@ -50,13 +50,17 @@ class ReleaseChecker:
         """The versions that the operator has deployed since they were last withdrawn."""
         self.released: set[Mark] = set()
         """The versions that were promoted, were named in a rollback, or have replaced all tasks."""
-        self.undone_step = 0
-        """While the operator rolls back, the latest step that it means to undo."""
+        self.last_steps: dict[str, int] = {}
+        """The step that last changed each service."""
+        self.joined_step = 0
+        """The last step that was announced to join an earlier release, or that is in flight."""
+        self.aborting = ""
+        """The service whose canary the operator may be aborting."""
+        self.whole_specs: set[frozenset[Mark]] = set()
+        """The marks of each spec that a service has had, or that a rollback has named."""
         self._withdrawn: set[Mark] = set()
         self._failed: set[Mark] = set()
         """The versions with a task that has failed, which injected faults also cause."""
-        self._bundled: set[Mark] = set()
-        """The marks that reached a service together with a version, because they had to wait."""
         self._fail = fail
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
@@ -75,17 +79,25 @@ class ReleaseChecker:
             for row in created
             if isinstance(row, StackRevision) and _has_service(row.spec, names)
         ] or [row.note for row in created if isinstance(row, Revision) and row.spec.name in names]
-        if notes and all("rollback" in note for note in notes):
-            # A failed task is no reason for a user's rollback to undo more than was requested.
-            is_automatic = any(note.startswith("automatic") for note in notes)
-            excused = self._withdrawn | self._failed if is_automatic else self._withdrawn
-            self._check_undo(changes, tables, names, excused)
+        if notes and all(note.startswith("automatic rollback") for note in notes):
+            self._check_undo(changes, tables, names, self._withdrawn | self._failed)
+        rollbacks = {
+            row.number
+            for row in created
+            if (isinstance(row, StackRevision) and _has_service(row.spec, names))
+            or (isinstance(row, Revision) and row.spec.name in names)
+            if "rollback" in row.note
+        }
         for change in changes:
-            if isinstance(change.row, Service):
-                self._check_spec(change.old, change.row)
+            if isinstance(service := change.row, Service) and service.name in names:
+                self._check_spec(change.old, service)
+                marks = frozenset(list_marks([service.spec]))
+                if service.revision in rollbacks and marks not in self.whole_specs:
+                    self._fail(f"a rollback composes a spec that never ran: {sorted(marks)}")
+                self.whole_specs.add(marks)
         for id_ in {change.row.service_id for change in changes if isinstance(change.row, Task)}:
-            if (service := tables.get(Service, id_)) is not None and not service.is_removing:
-                self._check_share(service, tables)
+            if (row := tables.get(Service, id_)) is not None and not row.is_removing:
+                self._check_share(row, tables)
 
     def _check_spec(self, old: object, service: Service) -> None:
         """Check that only a user brings back a version that was never released."""
@@ -93,8 +105,6 @@ class ReleaseChecker:
         previous = version_of(old.spec) if isinstance(old, Service) else None
         if version == previous or version not in self.steps:
             return
-        if isinstance(old, Service):
-            self._bundled |= list_marks([service.spec]) - list_marks([old.spec]) - {version}
         if version not in self.released and version not in self.requested:
             self._fail(f"{version} was never released, but is restored")
         self._withdrawn.discard(version)
@@ -123,7 +133,7 @@ class ReleaseChecker:
     def _check_undo(
         self, changes: Sequence[Change], tables: Tables, owned: set[str], excused: set[Mark]
     ) -> None:
-        """Check that a rollback keeps the marks of all steps after the one that it undoes."""
+        """Check that an automatic rollback keeps the steps that did not join the failed release."""
         olds = {change.row.id: change.old for change in reversed(changes)}
         stack = next(row for row in tables.all(Stack) if _has_service(row.spec, owned))
         old_stack = olds.get(stack.id, stack)
@@ -134,10 +144,9 @@ class ReleaseChecker:
         running = [row.spec for row in services if not row.is_removing]
         versions = map(version_of, (*was_running, *old_stack.spec.services))
         doomed = (v for v in versions if v in excused or v[1].startswith(Bad.CRASH.value))
-        limit = max(self.undone_step, *(self.steps.get(version, 0) for version in doomed), 0)
+        failed = (self.aborting, *(name for name, _ in doomed))
+        limit = max(self.joined_step, *(self.last_steps.get(name, 0) for name in failed))
         lost = self._list_lost(was_running, running)
-        if stack.revision == old_stack.revision:
-            lost -= self._bundled  # The stack's rollback, which follows, brings them back.
         lost |= self._list_lost(old_stack.spec.services, stack.spec.services)
         names = {spec.name for spec in old_stack.spec.services}
         lost |= {(spec.name, PRUNED) for spec in stack.spec.services if spec.name not in names}

@@ -1,18 +1,26 @@
-"""Checks and records automatic stack rollbacks, which change services without a request."""
+"""Checks and records automatic stack rollbacks, which change services without a request.
+
+When the history reports a deploy as rolled back, the checker derives what that deploy had changed
+from the specs that it has seen. `ReleaseChecker` checks that later changes stay.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from skep.domain.base import replace
-from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.releases import step_parent
+from skep.domain.revisions import is_same_definition
+from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 
 _AUTOMATIC = "automatic rollback to "
+_UNDONE = (RevisionOutcome.ROLLED_BACK, RevisionOutcome.PARTIALLY_ROLLED_BACK)
 
 
 @dataclass
@@ -40,15 +48,32 @@ class StackRollbackChecker:
         self.recreated: list[tuple[int, ServiceSpec]] = []
         self._fail = fail
         self._tables: Tables | None = None
+        self._specs: dict[str, dict[int, ServiceSpec]] = {}
+        """By service ID and revision."""
+        self._rolled_out: set[tuple[str, int]] = set()
+        """The service revisions that have been current without an unfinished update."""
+        self._bases: dict[tuple[str, int], Stack] = {}
+        """The stack before each revision that has interrupted no other."""
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Inspect a committed command."""
         self._tables = tables
         created = [change.row for change in changes if change.old is None]
+        for change in changes:
+            self._observe(change)
+        abandoned = [
+            change.row
+            for change in changes
+            if isinstance(change.row, StackRevision) and isinstance(change.old, StackRevision)
+            if change.row.outcome in _UNDONE and change.old.outcome is None
+        ]
         for row in created:
             if isinstance(row, StackRevision) and row.note.startswith(_AUTOMATIC):
-                self._check_services(row, tables)
-                self._check_specs(row, changes, tables)
+                failed = [other for other in abandoned if other.stack_id == row.stack_id]
+                # A command may also contain a user's rollback of another deploy.
+                if len(failed) == 1:
+                    self._check_services(failed[0], row)
+                    self._check_specs(failed[0], row, tables)
                 self._record(row, [new for new in created if isinstance(new, Revision)], tables)
         for row in created:
             if isinstance(row, Service) and (stack := tables.get(Stack, row.stack_id or "")):
@@ -61,14 +86,66 @@ class StackRollbackChecker:
         return [rollback for rollback in self.rollbacks if rollback.stack == stack_name]
 
     def list_unpruned(self, stack_name: str) -> list[str]:
-        """Return the services that remain because the stack's update or rollback is paused."""
+        """Return the services that a paused deploy keeps, because it prunes only on success."""
         tables = self._tables
         stack = None if tables is None else tables.named(Stack, stack_name)
-        if tables is None or stack is None or not (stack.update and stack.update.state.is_paused):
+        update = None if stack is None else stack.update
+        if tables is None or update is None or update.state is not UpdateState.PAUSED:
             return []
-        listed = {spec.name for spec in stack.spec.services}
-        own = (row for row in tables.all(Service) if row.stack_id == stack.id)
-        return [row.name for row in own if row.name not in listed and not row.is_removing]
+        return [name for name in update.removed if _is_live(tables, name)]
+
+    def _observe(self, change: Change) -> None:
+        match change.old, change.row:
+            case _, Revision() as row:
+                self._specs.setdefault(row.service_id, {})[row.number] = row.spec
+            case _, Service() as service:
+                if service.update is None or not service.update.state.is_on_trial:
+                    self._rolled_out.add((service.id, service.revision))
+            case Stack() as old, Stack() as new if old.revision != new.revision:
+                if old.complete_revision == old.revision:
+                    self._bases[new.id, new.revision] = old
+
+    def _check_services(self, failed: StackRevision, rollback: StackRevision) -> None:
+        """Check that the stack loses the services that a deploy added, and regains the others."""
+        base = self._bases.get((failed.stack_id, failed.number))
+        if base is None or rollback.predecessor != failed.number:
+            return
+        old, new = (
+            {s.name for s in row.spec.services if not s.mode.is_job} for row in (base, rollback)
+        )
+        # An adopted orphan was running before the deploy.
+        existing = {
+            specs[min(specs)].name for specs in self._specs.values() if min(specs) < failed.number
+        }
+        retained = () if rollback.partial is None else rollback.partial.services
+        if old - new or new - {*old, *existing, *retained}:
+            self._fail(f"stack rollback has {sorted(new)}, not {sorted(old)}")
+
+    def _check_specs(self, failed: StackRevision, rollback: StackRevision, tables: Tables) -> None:
+        """Check the services that a deploy has updated, unless they have changed again since."""
+        for service in tables.all(Service):
+            if service.stack_id != failed.stack_id or service.is_removing:
+                continue
+            specs = self._specs.get(service.id, {})
+            numbers = sorted(number for number in specs if number < rollback.number)
+            if len(numbers) < 2 or numbers[-1] != failed.number:
+                continue
+            if rollback.partial is not None and service.name in rollback.partial.services:
+                tasks = tuple(tables.tasks_of_service(service.id))
+                if not any(has_writable_storage(spec, tasks) for spec in specs.values()):
+                    self._fail(f"stack rollback leaves out {service.name}, which has no storage")
+                continue
+            if (
+                rollback.partial is not None
+                and step_parent(service.name) in rollback.partial.services
+            ):
+                continue
+            is_alone = (failed.stack_id, failed.number) in self._bases
+            is_alone &= (service.id, numbers[-2]) in self._rolled_out
+            targets = numbers[-2:-1] if is_alone else numbers[:-1]
+            restored = specs.get(rollback.number, specs[failed.number])
+            if not any(is_same_definition(specs[number], restored) for number in targets):
+                self._fail(f"stack rollback did not restore {service.name} to one of {targets}")
 
     def _record(self, row: StackRevision, revisions: Sequence[Revision], tables: Tables) -> None:
         specs = {spec.name: spec for spec in row.spec.services}
@@ -79,95 +156,6 @@ class StackRollbackChecker:
         }
         missing = frozenset(name for name in specs if not _is_live(tables, name))
         self.rollbacks.append(StackRollback(row.spec.name, row.number, specs, restored, missing))
-
-    def _check_services(self, row: StackRevision, tables: Tables) -> None:
-        """Check that the stack has its base revision's services, unless the rollback is partial."""
-        number = row.restores
-        base = tables.get(StackRevision, stack_revision_id(row.stack_id, number))
-        if base is None:
-            return  # The new revision has evicted it from the history.
-        names = {spec.name for spec in row.spec.services if not spec.mode.is_job}
-        expected = {spec.name for spec in base.spec.services if not spec.mode.is_job}
-        if row.partial is not None:
-            # A retained service may have superseded a service of the base revision.
-            expected = names & (expected | set(row.partial.services))
-        # `ReleaseChecker` verifies the later changes that a rollback keeps.
-        if (names ^ expected) - _list_kept(row, tables):
-            self._fail(f"stack rollback to {number} has {sorted(names)}, not {sorted(expected)}")
-
-    def _check_specs(self, row: StackRevision, changes: Sequence[Change], tables: Tables) -> None:
-        """Check that every updated service that is not retained gets its previous spec back."""
-        stacks = (change.old for change in changes if isinstance(change.old, Stack))
-        old = next((stack for stack in stacks if stack.id == row.stack_id), None)
-        if old is None or old.update is None or old.revision != row.predecessor:
-            return  # The same command also contains the deploy.
-        retained = () if row.partial is None else row.partial.services
-        for update in old.update.services:
-            service = tables.named(Service, update.name)
-            if service is None or service.is_removing or update.name in retained:
-                continue
-            is_undone = update.revision in row.undoes or not _list_other_deploys(row, tables)
-            if not is_undone or update.name in _list_kept(row, tables):
-                continue
-            if not update.revision:
-                continue  # The deploy only scaled it, so `before` may predate a retained release.
-            if _is_outdated_target(service, update.before or 0, row, tables):
-                continue
-            if _undoes_rollback(row, tables):
-                continue  # This brings back the deploys that the earlier rollback had undone.
-            target = tables.get(Revision, revision_id(service.id, update.before or 0))
-            if target is None or service.spec.mode.is_job:
-                continue
-            undone = (tables.get(Revision, revision_id(service.id, n)) for n in row.undoes)
-            if any(r and r.number < target.number and r.spec == target.spec for r in undone):
-                continue  # The target only restored the spec of a deploy that is undone too.
-            # The same command may contain a later write to the service.
-            rows = (version for change in changes for version in (change.old, change.row))
-            specs = [version.spec for version in rows if isinstance(version, Service | Revision)]
-            # Scaling during the update is kept.
-            replicas = target.spec.replicas
-            if all(replace(s, replicas=replicas) != target.spec for s in (service.spec, *specs)):
-                self._fail(f"stack rollback did not restore {update.name} to {update.before}")
-
-
-def _is_outdated_target(service: Service, before: int, row: StackRevision, tables: Tables) -> bool:
-    """Return whether a rollback has undone revision `before` of a service, or a part of it."""
-    history = [other for other in tables.all(StackRevision) if other.stack_id == row.stack_id]
-    between = (other for other in history if other.undoes and before < other.number < row.number)
-    return any(before in other.undoes for other in history) or any(
-        tables.get(Revision, revision_id(service.id, other.number)) for other in between
-    )
-
-
-def _undoes_rollback(row: StackRevision, tables: Tables) -> bool:
-    undone = (tables.get(StackRevision, stack_revision_id(row.stack_id, n)) for n in row.undoes)
-    return any(other is not None and row.restores in other.undoes for other in undone)
-
-
-def _list_other_deploys(row: StackRevision, tables: Tables) -> list[StackRevision]:
-    """Return the revisions since the last complete one, unless there is only one."""
-    stack = tables.get(Stack, row.stack_id)
-    assert stack is not None, row
-    first = min(row.restores, stack.complete_revision)
-    rows = (other for other in tables.all(StackRevision) if other.stack_id == row.stack_id)
-    between = [other for other in rows if first < other.number < row.number]
-    return between if len(between) > 1 else []
-
-
-def _list_kept(row: StackRevision, tables: Tables) -> set[str]:
-    """Return the services that keep changes, provided that something else can have made any."""
-    stack = tables.get(Stack, row.stack_id)
-    kept = set(() if stack is None or stack.update is None else stack.update.kept)
-    if _list_other_deploys(row, tables):
-        return kept
-    own = (r for r in tables.all(Revision) if r.predecessor and r.number != row.number)
-    updated = {
-        r.spec.name
-        for r in own
-        if tables.get(StackRevision, stack_revision_id(row.stack_id, r.number)) is None
-    }
-    # A rollback does not recreate a service that was deleted before it had released its version.
-    return kept & updated.union(() if stack is None else stack.unreleased)
 
 
 def _is_live(tables: Tables, name: str) -> bool:

@@ -1,20 +1,27 @@
-"""Checks that the services of stacks are released in order, and numbered like their stack."""
+"""Checks that each service is in one release, starts in order, and is numbered like its stack."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from skep.domain.rows.objects import Revision, Service
+import msgspec
+
+from skep.domain.rows.objects import IdempotencyRecord, Revision, Service
 from skep.domain.rows.problems import Phase
+from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.services.groups import group_of
 from skep.manager.workloads.resources.core.status import service_view
+
+# A user who changes one service does not wait for its dependencies.
+_DIRECT = ("/UpdateService", "/RollbackService")
 
 
 @dataclass
@@ -24,50 +31,65 @@ class StackChecker:
     fail: Callable[[str], None]
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
-        """Check the services that get new tasks in a command."""
+        """Check the releases in a command, and the services that they give new tasks."""
+        started = {
+            row.name: row
+            for change in changes
+            if isinstance(row := change.row, Service) and not row.is_removing
+            if not isinstance(change.old, Service) or change.old.task_revision != row.task_revision
+        }
+        for change in changes:
+            if isinstance(row := change.row, IdempotencyRecord) and row.method.endswith(_DIRECT):
+                started.pop(msgspec.msgpack.decode(row.response, type=Service).name, None)
         for change in changes:
             row, old = change.row, change.old
-            if isinstance(row, Stack) and isinstance(old, Stack):
-                self._check_completion(old, row, tables)
             if isinstance(row, Revision) and old is None:
                 self._check_number(row, tables)
-            if not isinstance(row, Service) or row.stack_id is None or row.is_removing:
+            if not isinstance(row, Release) or not (stack := tables.get(Stack, row.stack_id)):
                 continue
-            before = old.task_revision if isinstance(old, Service) else 0
-            stack = tables.get(Stack, row.stack_id)
-            if row.task_revision == before or stack is None or stack.update is None:
-                continue
-            # A waiting service may be rolling back an update from the previous deploy.
-            is_rollback = row.update is not None and row.update.state.is_rollback
-            is_rollback |= _is_manual_rollback(stack, tables)
-            if stack.update.state is UpdateState.UPDATING and not is_rollback:
-                owners = _list_owners(row, tables)
-                for dependency in stack.spec.dependencies:
-                    is_gate = dependency.is_required and dependency.on not in owners
-                    if dependency.service == row.name and is_gate:
-                        self._check_gate(dependency, tables)
-                self._check_overlap(row, stack, tables)
+            self._check_membership(stack, tables)
+            before = old.status if isinstance(old, Release) else None
+            if before and before.state.is_active and row.status.state is UpdateState.COMPLETED:
+                for name in (
+                    () if stack.is_down else _list_monitored(row, tables, row.updated_at_ns)
+                ):
+                    self.fail(f"the update of {stack.name} completes while {name} is monitored")
+            if _is_ordered(row, stack, tables):
+                for name in sorted(
+                    started.keys() & _list_applied(row.status) - _list_applied(before)
+                ):
+                    self._check_start(started[name], row, stack, tables)
 
-    def _check_overlap(self, service: Service, stack: Stack, tables: Tables) -> None:
+    def _check_membership(self, stack: Stack, tables: Tables) -> None:
+        releases = (row for row in tables.releases_of(stack.id) if row.is_open)
+        for name, count in Counter(c.name for row in releases for c in row.changes).items():
+            if count > 1:
+                self.fail(f"{name} belongs to {count} open releases")
+
+    def _check_start(
+        self, service: Service, release: Release, stack: Stack, tables: Tables
+    ) -> None:
+        owners = _list_owners(service, tables)
+        for edge in stack.spec.dependencies:
+            if edge.service == service.name and edge.is_required and edge.on not in owners:
+                self._check_gate(edge, tables)
+        self._check_overlap(service, release, stack, tables)
+
+    def _check_overlap(
+        self, service: Service, release: Release, stack: Stack, tables: Tables
+    ) -> None:
         """Check that what no rollback undoes does not start while a dependency is monitored."""
-        assert stack.update is not None, stack
         spec = service.spec
         is_final = spec.mode.is_job or spec.task.run.pre_start or has_writable_storage(spec)
-        if not (is_final or any(c.keep_on_failure for c in stack.update.services)):
+        if not (is_final or release.status.keep_on_failure):
             return
         upstream = [service.name]
         for name in upstream:
             edges = (edge for edge in stack.spec.dependencies if edge.service == name)
             upstream += [edge.on for edge in edges if edge.on not in upstream]
-        for name in _list_monitored(stack, tables, service.updated_at_ns):
+        for name in _list_monitored(release, tables, service.updated_at_ns):
             if name in upstream[1:] and name not in _list_owners(service, tables):
                 self.fail(f"{service.name} cannot be undone, but starts while {name} is monitored")
-
-    def _check_completion(self, old: Stack, new: Stack, tables: Tables) -> None:
-        before, after = (stack.update and stack.update.state for stack in (old, new))
-        if before is UpdateState.UPDATING and after is UpdateState.COMPLETED:
-            for name in _list_monitored(new, tables, new.updated_at_ns):
-                self.fail(f"the update of {new.name} completes while {name} is monitored")
 
     def _check_number(self, row: Revision, tables: Tables) -> None:
         """Check that a new revision of a service does not reuse the number of an earlier deploy."""
@@ -98,11 +120,16 @@ class StackChecker:
             self.fail(f"{gate.service} is released before {gate.on} is healthy")
 
 
-def _is_manual_rollback(stack: Stack, tables: Tables) -> bool:
-    """Return whether a user is rolling a running stack back, which waits for no dependency."""
-    row = tables.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    is_manual = row is not None and bool(row.restores) and not row.is_automatic
-    return is_manual and row is not None and row.predecessor != stack.down_revision
+def _is_ordered(release: Release, stack: Stack, tables: Tables) -> bool:
+    """Return whether a release waits for dependencies. A rollback does only after `skep down`."""
+    if release.kind is not ReleaseKind.ROLLBACK:
+        return True
+    row = tables.get(StackRevision, stack_revision_id(stack.id, release.number))
+    return row is not None and row.predecessor == stack.down_revision
+
+
+def _list_applied(status: StackUpdate | None) -> set[str]:
+    return {change.name for change in (status.services if status else ()) if not change.is_waiting}
 
 
 def _list_owners(service: Service, tables: Tables) -> tuple[str, ...]:
@@ -111,11 +138,9 @@ def _list_owners(service: Service, tables: Tables) -> tuple[str, ...]:
     return () if group is None else group.find_owners(service.name)
 
 
-def _list_monitored(stack: Stack, tables: Tables, now_ns: int) -> list[str]:
-    """Return the services of a stack's update that have a new task in its monitor period."""
-    assert stack.update is not None, stack
-    names = {change.name for change in stack.update.services}
-    rows = (tables.named(Service, spec.name) for spec in stack.spec.services if spec.name in names)
+def _list_monitored(release: Release, tables: Tables, now_ns: int) -> list[str]:
+    """Return the services of a release that have a new task in its monitor period."""
+    rows = (tables.named(Service, name) for name in sorted(_list_applied(release.status)))
     return [
         row.name
         for row in rows

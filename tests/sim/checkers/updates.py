@@ -19,7 +19,8 @@ from skep.domain.messages.control import RemoveResponse, WatchAction
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task, revision_id
-from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.releases import Release
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, ServiceSpec, UpdateOrder
@@ -35,7 +36,6 @@ from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLA
 from skep.manager.orchestration.scheduler.core.filters import AFFINITY
 from skep.manager.orchestration.services.groups import group_of
 from tests.sim.checkers.instances import InstanceChecker
-from tests.sim.checkers.rollback_specs import find_mismatch
 from tests.sim.cluster.operator_services import has_host_port
 
 # Status transitions that managers make automatically. All others require a user request.
@@ -87,13 +87,12 @@ class UpdateChecker:
     _nodes: dict[NodeId, Node] = field(default_factory=dict)
     _tasks: dict[ServiceId, dict[TaskId, Task]] = field(default_factory=dict)
     _revisions: dict[str, Revision] = field(default_factory=dict)
-    _history: dict[ServiceId, dict[int, Revision]] = field(default_factory=dict)
+    _releases: dict[str, Release] = field(default_factory=dict)
     _given_up: set[str] = field(default_factory=set)
     _successors: set[str] = field(default_factory=set)
     _just_stopped: set[TaskId] = field(default_factory=set)
     """The tasks that the current command has told to stop."""
     _has_user_request: bool = False
-    _has_stack_revision: bool = False
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
     _unaffected_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
     _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
@@ -110,8 +109,7 @@ class UpdateChecker:
         requests = [change.row for change in changes if isinstance(change.row, IdempotencyRecord)]
         self._has_user_request = any(_method_name(request) in USER_METHODS for request in requests)
         # A stack update changes several services for one request.
-        self._has_user_request |= any(isinstance(change.row, Stack) for change in changes)
-        self._has_stack_revision = any(isinstance(change.row, StackRevision) for change in changes)
+        self._has_user_request |= any(isinstance(change.row, Stack | Release) for change in changes)
         for request in requests:
             if _method_name(request) == "RemoveTask":
                 response = msgspec.msgpack.decode(request.response, type=RemoveResponse)
@@ -176,11 +174,14 @@ class UpdateChecker:
                 self._services[row.id] = row
                 if is_gone:
                     del self._services[row.id]
+            case Release():
+                self._releases[row.id] = row
+                if is_gone:
+                    del self._releases[row.id]
             case Node():
                 self._nodes[row.id] = row
             case Revision():
                 self._revisions[row.id] = row
-                self._history.setdefault(row.service_id, {})[row.number] = row
                 if is_gone:
                     del self._revisions[row.id]
 
@@ -219,7 +220,7 @@ class UpdateChecker:
         if is_new:
             self._unaffected_slots[new.id] = self._find_unaffected_slots(new, after)
         if is_new and after.state is UpdateState.ROLLBACK_STARTED:
-            self._check_rollback(new, after, tables, context)
+            self._check_rollback(new, after, context)
 
     def _find_unaffected_slots(self, new: Service, status: UpdateStatus) -> frozenset[int]:
         """Return the slots that a starting rollback does not affect.
@@ -319,8 +320,8 @@ class UpdateChecker:
         self, new: Service, status: UpdateStatus, tables: Tables, context: str
     ) -> None:
         """Check that an update does not pause if it should have rolled back."""
-        if status.state is not UpdateState.PAUSED:
-            return
+        if status.state is not UpdateState.PAUSED or new.is_removing:
+            return  # A stack's rollback removes the services that the deploy has added.
         base = self._revision(new, status.base_revision)
         can_roll_back = base is not None and base.task_revision != new.task_revision
         if new.spec.update.failure_action is None:
@@ -335,6 +336,11 @@ class UpdateChecker:
         if (stack := tables.get(Stack, new.stack_id or "")) and stack.update:
             names -= set(stack.update.removed)
         can_roll_back &= base is not None and names.issuperset(owners_of(base.spec))
+        # A user who deploys with --keep, or rolls the stack back, has chosen this version.
+        can_roll_back &= not any(
+            row.is_open and row.status.keep_on_failure and new.name in row.status.list_names()
+            for row in self._releases.values()
+        )
         if status.policy.failure_action is FailureAction.ROLLBACK and can_roll_back:
             self.fail(f"{context}: should have rolled back to revision {status.base_revision}")
 
@@ -427,21 +433,14 @@ class UpdateChecker:
         needs_node = task.node_id is None or task.is_terminal
         return needs_node and node.availability is not Availability.ACTIVE
 
-    def _check_rollback(
-        self, new: Service, status: UpdateStatus, tables: Tables, context: str
-    ) -> None:
-        """Check that a rollback restores its target revision and keeps that revision's tasks."""
+    def _check_rollback(self, new: Service, status: UpdateStatus, context: str) -> None:
+        """Check that a rollback restores a whole earlier spec, and keeps that spec's tasks."""
         base = self._revision(new, status.base_revision)
         if base is None:
             self.fail(f"{context}: revision {status.base_revision} not found")
             return
-        history = [row for row in self._history[new.id].values() if row.number < new.revision]
-        deploys = (row for row in tables.all(StackRevision) if row.stack_id == new.stack_id)
-        deploys_by_number = {row.number: row for row in deploys if self._has_stack_revision}
-        numbers = {number for row in deploys_by_number.values() for number in row.undoes}
-        undone = [row for number, row in deploys_by_number.items() if number in numbers]
-        if mismatch := find_mismatch(new, history, undone):
-            self.fail(f"{context}: the spec does not match revision {base.number}: {mismatch}")
+        if replace(base.spec, replicas=new.spec.replicas) != new.spec:
+            self.fail(f"{context}: the spec is not that of revision {base.number}")
         alive = [
             task
             for task in self._tasks.get(new.id, {}).values()

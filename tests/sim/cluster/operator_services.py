@@ -28,7 +28,6 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.manager.orchestration.services.revisions import needs_new_tasks
 
 REPLICAS_LIMIT = 5
 MILLI_CPU_NANO = 1_000_000
@@ -181,6 +180,5 @@ def is_as_acknowledged(
         and abandoned is not None
         and abandoned.spec == spec
         and base is not None
-        # Changes that were made during the update are kept, if they needed no new tasks.
-        and not needs_new_tasks(base.spec, service.spec)
+        and replace(base.spec, replicas=service.spec.replicas) == service.spec
     )

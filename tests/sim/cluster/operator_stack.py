@@ -48,7 +48,7 @@ class StackModel:
         )
 
     def list_unpruned(self) -> list[str]:
-        """Return the services that a deploy or a rollback dropped, but paused before removing."""
+        """Return the services that a deploy dropped, but paused before removing."""
         return [name for name in self._history.list_unpruned(STACK) if name not in self._wanted]
 
     def record_write(self, service: Service) -> None:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Collection, Iterable
+from collections.abc import Collection, Generator, Iterable
 from random import Random
 
 from skep.client import Cluster, FailedPrecondition, NotFound
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.partial_deploy import select_services
-from skep.domain.reverts import by_name
+from skep.domain.revisions import by_name
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
@@ -86,7 +86,7 @@ class ReleaseOperator:
         self._file = dict(self._templates)
         self._edited: set[str] = set()
         self._latest = ""
-        self._step = self._deployed_step = 0
+        self._step = 0
 
     async def take_step(self) -> None:
         """Take one random action, and usually wait for its effects."""
@@ -113,6 +113,7 @@ class ReleaseOperator:
         self._cluster.world.trace.note("operator", f"step {self._step}: {action.__name__}")
         with contextlib.suppress(FailedPrecondition, NotFound):
             await action()
+        self._checker.aborting = ""
 
     async def release_all(self) -> None:
         """Give all services a good version, and promote it."""
@@ -174,11 +175,17 @@ class ReleaseOperator:
         steps = dict(self._checker.steps)
         self._checker.steps |= dict.fromkeys(marks, self._step)
         try:
-            await self._client.stacks.deploy(spec, prune=not is_partial, partial=is_partial)
+            with self._changing(name for name, _ in marks) as notes:
+                response = await self._client.stacks.deploy(
+                    spec, prune=not is_partial, partial=is_partial
+                )
+                notes += response.spec_notes
+                self._checker.last_steps |= dict.fromkeys(
+                    response.created + response.updated, self._step
+                )
         except FailedPrecondition:
             self._checker.steps = steps
             raise
-        self._deployed_step = self._step
         self._edited -= {service.name for service in spec.services}
 
     async def _update(self) -> None:
@@ -189,7 +196,21 @@ class ReleaseOperator:
         self._checker.steps |= dict.fromkeys(marks, self._step)
         self._checker.requested.add(version_of(spec))
         self._edited.add(spec.name)
-        await self._client.services.change(spec.name, lambda old: self._redo(old, spec, marks))
+        with self._changing([spec.name]) as notes:
+            changed = await self._client.services.change(
+                spec.name, lambda old: self._redo(old, spec, marks)
+            )
+            notes += changed.notes
+
+    @contextlib.contextmanager
+    def _changing(self, names: Iterable[str]) -> Generator[list[str]]:
+        """Count a request as joining an open release, unless its notes turn out not to say so."""
+        checker, notes = self._checker, list[str]()
+        checker.last_steps |= dict.fromkeys(names, self._step)
+        earlier, checker.joined_step = checker.joined_step, self._step
+        yield notes
+        if not any("becomes one release" in note for note in notes):
+            checker.joined_step = earlier
 
     def _redo(self, old: ServiceSpec, new: ServiceSpec, marks: set[tuple[str, str]]) -> ServiceSpec:
         """Apply an edit to a spec that may have been rolled back since."""
@@ -212,29 +233,24 @@ class ReleaseOperator:
 
     async def _abort(self) -> None:
         service = await self._choose_release()
-        abort = self._client.services.abort(service.name, revision=service.revision)
-        await self._undo(self._checker.steps[version_of(service.spec)], abort)
+        self._checker.aborting = service.name
+        await self._client.services.abort(service.name, revision=service.revision)
 
     async def _roll_back(self) -> None:
-        await self._undo(self._deployed_step, self._client.stacks.rollback(NAME))
+        await self._client.stacks.rollback(NAME)
 
     async def _roll_back_service(self) -> None:
         name = self._choose(await self._read_services())
         self._edited.add(name)
-        await self._undo(self._step, self._client.services.rollback(name))
+        self._checker.aborting = name
+        await self._client.services.rollback(name)
 
     async def _restore(self) -> None:
         row = self._rng.choice(await self._client.stacks.history(NAME))
         self._checker.released |= set(map(version_of, row.spec.services))
-        await self._undo(self._step, self._client.stacks.rollback(NAME, row.number))
+        self._checker.whole_specs |= {frozenset(list_marks([spec])) for spec in row.spec.services}
+        await self._client.stacks.rollback(NAME, row.number)
         self._edited.clear()
-
-    async def _undo(self, step: int, call: Awaitable[object]) -> None:
-        self._checker.undone_step = step
-        try:
-            await call
-        finally:
-            self._checker.undone_step = 0
 
     def _choose(self, names: Collection[str]) -> str:
         """Choose a service, often the same as last time, because releases then overlap."""
