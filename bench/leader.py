@@ -35,7 +35,7 @@ from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.stacks.core.continuation import handle_failure
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Env, real_env
 
@@ -43,7 +43,7 @@ CPU_NANO, MEMORY_BYTES = 16 * 10**9, 64 << 30
 NODES_PER_TRANSACTION = 200
 NOWHERE = ("node.labels.there == nowhere",)
 RECONCILERS: dict[str, Callable[..., Any]] = {
-    "Orchestrator": partial(Orchestrator, rollback_guard=find_rollback_denial),
+    "Orchestrator": partial(Orchestrator, on_failure=handle_failure),
     "Reaper": Reaper,
     "Allocator": Allocator,
     "Scheduler": Scheduler,

@@ -7,7 +7,9 @@ from typing import Any
 from skep.domain.base import ServiceId, StackId, VolumeId
 from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.objects import Object, Revision, Service, Volume, revision_id
+from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.database.store.core.command import Database
@@ -70,6 +72,12 @@ def make_stack_revision(stack: Stack, number: int = 1, **fields: Any) -> StackRe
         spec=stack.spec,
         **fields,
     )
+
+
+def make_release(status: StackUpdate, *changes: SpecChange, **fields: Any) -> Release:
+    """Return a deploy of the stack "shop"."""
+    fields = {"kind": ReleaseKind.DEPLOY, "number": status.revision, **fields}
+    return Release(id="release", stack_id=StackId("shop"), status=status, changes=changes, **fields)
 
 
 def make_volume(name: str, stack: str = "shop", **fields: Any) -> Volume:

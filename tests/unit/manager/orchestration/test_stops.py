@@ -21,7 +21,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.orchestrator.actor import Orchestrator
 from skep.manager.orchestration.orchestrator.core.downgrades import may_have_started
 from skep.manager.orchestration.stops import CAUSE_LIMIT, as_stopped, stop_task
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.stacks.core.continuation import handle_failure
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, service, task
@@ -82,7 +82,7 @@ def test_another_components_stop_is_logged_once(caplog: pytest.LogCaptureFixture
         store = Store(env)
         FakeRaft(store)
         await store.update(create)
-        actor = Orchestrator(env, key_queue("a"), store, 1, rollback_guard=find_rollback_denial)
+        actor = Orchestrator(env, key_queue("a"), store, 1, on_failure=handle_failure)
         await actor.started()
         for _ in range(2):
             await store.update(lambda tx: remove_task(tx, REQUEST))

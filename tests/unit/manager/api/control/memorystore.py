@@ -80,6 +80,12 @@ class MemoryStore:
 
         self.transact(write)
 
+    def release(self, stack: str = "shop") -> Release:
+        """Return the stack's latest open release."""
+        row = self.tables.named(Stack, stack)
+        assert row is not None
+        return records.list_open(self.tables, row.id)[0]
+
     def new_id(self) -> str:
         self._ids += 1
         return f"id{self._ids}"

@@ -34,7 +34,7 @@ from skep.manager.workloads.mounts.core import storage_history
 from skep.manager.workloads.resources.core import volume_users
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 from skep.manager.workloads.resources.core.volumes import volume_views
-from skep.manager.workloads.stacks.core.partial_rollback import downgraded_services
+from skep.manager.workloads.stacks.core.releases.downgrades import downgraded_services
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.api.control.deployers import ANNA, remove_request, spec

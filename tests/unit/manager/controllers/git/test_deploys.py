@@ -126,7 +126,7 @@ def test_release_never_blocks_its_fix(shop: Following, obstacle: str) -> None:
     ("web", "version", "expected"),
     [
         ("", "v2", "was partially rolled back"),
-        ("deploy: {update_config: {failure_action: pause}}", "bad", "is paused"),
+        ("deploy: {update_config: {failure_action: pause}}", "bad", "failed; push a fix"),
         (MANUAL_CANARY, "v3", "is awaiting promotion"),
     ],
 )

@@ -21,7 +21,7 @@ from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.orchestrator.actor import Orchestrator
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.actor import Scheduler
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.stacks.core.continuation import handle_failure
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.trace.support.life import GIB
@@ -88,7 +88,7 @@ def test_update_does_not_stop_task_for_capacity_that_another_update_takes() -> N
         FakeRaft(store)
         await store.update(create)
         actors = (
-            Orchestrator(env, key_queue("a"), store, 1, rollback_guard=find_rollback_denial),
+            Orchestrator(env, key_queue("a"), store, 1, on_failure=handle_failure),
             Allocator(env, key_queue("b"), store, 1),
             Scheduler(env, key_queue("c"), store, 1),
         )
@@ -126,7 +126,7 @@ def test_services_of_lost_node_are_reconciled_first() -> None:
         FakeRaft(store)
         await store.update(create)
         orchestrator = Orchestrator(
-            env, key_queue("orchestrator"), store, 1, rollback_guard=find_rollback_denial
+            env, key_queue("orchestrator"), store, 1, on_failure=handle_failure
         )
         await orchestrator.started()
         orchestrator.mailbox.take_waiting(9)

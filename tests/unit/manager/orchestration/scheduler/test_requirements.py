@@ -26,7 +26,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.system_memory import SYSTEM_MEMORY_LABEL, check_system_memory_label
 from skep.errors import Rejected
 from skep.manager.database.reconciler.loop import key_queue
-from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.command import Change, Database
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.actor import Scheduler, place_pending
@@ -186,7 +186,8 @@ def test_services_with_same_host_port_never_share_a_node() -> None:
 )
 def test_changes_that_may_free_capacity_start_a_pass(row: Object, expected: bool) -> None:
     nothing: Any = None
-    scheduler = Scheduler(nothing, key_queue("scheduler"), nothing, 1)
+    store: Any = Database()
+    scheduler = Scheduler(nothing, key_queue("scheduler"), store, 1)
     change = Change(version=2, action=WatchAction.UPDATE, row=row, old=None)
     starts = type(row) in scheduler.kinds and bool(scheduler.keys_for(change))
     assert starts == expected

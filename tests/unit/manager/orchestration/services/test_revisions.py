@@ -26,8 +26,8 @@ from skep.domain.spec.service import (
 )
 from skep.errors import CallError, Code
 from skep.manager.api.control.core.services import rollback_service
-from skep.manager.orchestration.services.revisions import roll_back as go_back
-from skep.manager.orchestration.services.revisions import rollback_target, spec_of, specs_needed
+from skep.manager.orchestration.services.revisions import spec_of, specs_needed
+from skep.manager.workloads.stacks.core.releases.rollback import roll_back_alone
 from tests.unit.manager.api.control.memorystore import MemoryStore
 from tests.unit.manager.build import service_spec
 
@@ -124,18 +124,6 @@ def test_base_revision_is_last_spec_that_finished_rolling_out() -> None:
     set_state(store, UpdateState.COMPLETED)
     store.update(release("v5"))
     assert (status_of(store).revision, status_of(store).base_revision) == (5, 4)
-
-
-def test_no_rollback_target_when_task_spec_is_unchanged() -> None:
-    store = MemoryStore()
-    store.create(V1)
-    assert store.transact(lambda tx: rollback_target(tx, store.service())) is None
-    store.update(release("v2"))
-    base = store.transact(lambda tx: rollback_target(tx, store.service()))
-    assert base is not None
-    assert base.number == 1
-    store.update(V1)
-    assert store.transact(lambda tx: rollback_target(tx, store.service())) is None
 
 
 def test_scaling_does_not_change_update_state() -> None:
@@ -238,23 +226,6 @@ def test_rollback_keeps_stop_policy_of_abandoned_revision() -> None:
     # A later change to the stop policy applies to all tasks again.
     store.update(with_run(store.service().spec, stop_grace_ns=5 * SECOND_NS))
     assert [policy_of(store, number) for number in (1, 2)] == [("", 5)] * 2
-
-
-def test_automatic_rollback_keeps_grace_period_set_during_the_update() -> None:
-    def abort_update(store: MemoryStore) -> Service:
-        base = store.transact(lambda tx: rollback_target(tx, store.service()))
-        assert base is not None
-        return store.transact(
-            lambda tx: go_back(tx, store.service(), base, "it failed", automatic=True)
-        )
-
-    store = MemoryStore()
-    store.create(with_run(V1, stop_grace_ns=SECOND_NS))
-    store.update(with_run(release("v2"), stop_grace_ns=2 * SECOND_NS))
-    assert abort_update(store).spec == with_run(V1, stop_grace_ns=SECOND_NS)
-    store.update(with_run(release("v3"), stop_grace_ns=2 * SECOND_NS))
-    store.update(with_run(release("v3"), stop_grace_ns=60 * SECOND_NS))
-    assert abort_update(store).spec == with_run(V1, stop_grace_ns=60 * SECOND_NS)
 
 
 def test_manual_rollback_swaps_current_and_previous_spec() -> None:
@@ -361,3 +332,21 @@ def test_service_records_when_it_claimed_a_host() -> None:
     store.update(V1)
     assert store.service().claims == ()
     assert roll_back(store).claims != claims
+
+
+def test_no_automatic_rollback_when_task_spec_is_unchanged() -> None:
+    store = MemoryStore()
+    store.create(V1)
+    store.update(release("v2"))
+    service = store.update(V1)
+    store.transact(lambda tx: roll_back_alone(tx, service))
+    assert store.service().revision == service.revision
+
+
+def test_automatic_rollback_restores_the_whole_spec() -> None:
+    store, first = MemoryStore(), with_run(V1, stop_grace_ns=SECOND_NS)
+    store.create(first)
+    store.update(with_run(release("v2"), stop_grace_ns=2 * SECOND_NS))
+    store.update(with_run(release("v2"), stop_grace_ns=60 * SECOND_NS))
+    store.transact(lambda tx: roll_back_alone(tx, store.service()))
+    assert store.service().spec == first

@@ -38,6 +38,7 @@ from tests.unit.manager.build import task
 from tests.unit.manager.states import (
     begin,
     make_mount,
+    make_release,
     make_revision,
     make_service,
     make_spec,
@@ -57,7 +58,7 @@ WEB = make_spec("shop_web")
 WITH_HOST_PATH = make_spec("shop_web", make_mount("/srv", kind=MountKind.BIND))
 AS_PROCESS = with_value(with_value(WEB, "task.engine", PROCESS), "task.run.user", "nobody")
 PORTS = (Port(target=80, published=8080),)
-UPDATING = replace(SHOP, update=StackUpdate(state=UpdateState.UPDATING, revision=1))
+UPDATING = make_release(StackUpdate(state=UpdateState.UPDATING, revision=1))
 
 
 @contextmanager
@@ -123,16 +124,18 @@ def test_rollback_restores_a_restricted_target_only_from_an_unconfined_revision(
 
 
 def test_deferred_step_is_denied_after_its_author_becomes_a_viewer() -> None:
-    step = begin(UPDATING, replace(ANNA, role=UserRole.VIEWER))
+    step = begin(SHOP, replace(ANNA, role=UserRole.VIEWER))
     with denied("has been removed"):
         writes.check_deferred_step(step, step, UPDATING, CALLER, rollback=False)
 
 
-def test_rollback_to_a_spec_that_never_ran_requires_an_existing_author() -> None:
-    step = begin(UPDATING)
+def test_only_the_rollback_of_a_committed_release_requires_an_existing_author() -> None:
+    step = begin(SHOP)
     step.create(make_service(WEB))
+    writes.check_deferred_step(step, begin(SHOP), UPDATING, CALLER, rollback=True)
+    committed = make_release(replace(UPDATING.status, state=UpdateState.COMPLETED))
     with denied("has been removed"):
-        writes.check_deferred_step(step, begin(UPDATING), UPDATING, CALLER, rollback=True)
+        writes.check_deferred_step(step, begin(SHOP), committed, CALLER, rollback=True)
 
 
 @pytest.mark.parametrize(

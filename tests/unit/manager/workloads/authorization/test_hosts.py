@@ -15,14 +15,13 @@ from skep.errors import CallError
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator import actor
 from skep.manager.workloads.authorization.core import writes
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.previews.boundary import Boundary
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
-from skep.manager.workloads.stacks.core.stack_rollback import fail_update
+from skep.manager.workloads.stacks.core.releases.rollback import roll_back_alone
 from tests.unit.manager.api.control.deployers import ANNA, World, as_anna, deployment, spec
+from tests.unit.manager.api.control.memorystore import fail_release
 
 HOST, WILDCARD = "Host(`pr1.apps.org`)", "Host(`*.apps.org`)"
 IN_USE = r"the host pr1\.apps\.org, which is (now )?in use by service 'bank_web' of stack 'bank'"
@@ -123,7 +122,7 @@ rollbacks = pytest.mark.parametrize(
 def test_service_rollback(rule: str, other: str, is_deployers: bool, is_shared: bool) -> None:
     world = release_host(rule, other, is_deployers=is_deployers, is_shared=is_shared)
     service = world.service("shop_web")
-    world.transact(lambda tx: actor._roll_back(tx, service, "failed", find_rollback_denial))
+    world.transact(lambda tx: roll_back_alone(tx, service))
     service = world.service("shop_web")
     assert (service.spec == routed("shop_web", rule)) == is_shared
     assert service.update is not None
@@ -137,12 +136,14 @@ def test_stack_rollback(rule: str, other: str, is_deployers: bool, is_shared: bo
     assert stack is not None
     assert stack.update is not None
     caller = act_for(step, stack.update.author)
-    fail_update(step, stack, stack.update, "shop_web", "failed")
+    fail_release(step, "shop", "shop_web", "failed")
     recreated = Service(
         id=ServiceId("new"), name="shop_web", spec=routed("shop_web", rule), stack_id=stack.id
     )
     for check in (
-        partial(writes.check_deferred_step, step, world.tables, stack, caller, rollback=True),
+        partial(
+            writes.check_deferred_step, step, world.tables, world.release(), caller, rollback=True
+        ),
         partial(check_restored_hosts, Owners(world.tables), None, recreated),
     ):
         if is_shared:

@@ -14,7 +14,6 @@ from skep.domain.principal import ADMIN_ONLY
 from skep.domain.rows.objects import Revision, Service, Volume, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import Port, ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
@@ -22,11 +21,10 @@ from skep.manager.api.control.core.services import rollback_service, update_serv
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator import actor
-from skep.manager.orchestration.services import canary
 from skep.manager.workloads.authorization.core import data, writes
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
-from skep.manager.workloads.stacks.core.stack_rollback import fail_update
+from skep.manager.workloads.stacks.core.continuation import abort_canary
+from skep.manager.workloads.stacks.core.releases.rollback import roll_back_alone
 from tests.trace.support.canaries import releasing
 from tests.unit.manager.api.control.deployers import (
     ANNA,
@@ -36,6 +34,7 @@ from tests.unit.manager.api.control.deployers import (
     spec,
     update_request,
 )
+from tests.unit.manager.api.control.memorystore import fail_release
 from tests.unit.manager.build import task
 from tests.unit.manager.states import make_mount, make_volume
 
@@ -117,11 +116,10 @@ def test_admin_who_restores_or_restarts_a_spec_does_not_become_its_author(case: 
 def test_automatic_rollback_of_a_service(case: str, is_deployers: bool) -> None:
     world, (first, second, reason) = prepare(case, is_deployers=is_deployers), CASES[case]
     service = world.service(NAME)
-    world.transact(lambda tx: actor._roll_back(tx, service, "failed", find_rollback_denial))
+    world.transact(lambda tx: roll_back_alone(tx, service))
     service = world.service(NAME)
     assert service.spec == (second if is_deployers else first)
     assert service.update is not None
-    assert (service.update.state is UpdateState.PAUSED) == is_deployers
     assert (reason in str(service.update.message)) == is_deployers
 
 
@@ -132,8 +130,8 @@ def test_automatic_rollback_of_a_stack(case: str) -> None:
         assert stack is not None
         assert stack.update is not None
         caller = act_for(step, stack.update.author)
-        fail_update(step, stack, stack.update, NAME, "failed")
-        writes.check_deferred_step(step, world.tables, stack, caller, rollback=True)
+        fail_release(step, "shop", NAME, "failed")
+        writes.check_deferred_step(step, world.tables, world.release(), caller, rollback=True)
 
     fail(prepare(case, is_deployers=False))
     with pytest.raises(CallError, match=CASES[case][2]):
@@ -162,11 +160,12 @@ def test_spec_that_an_update_may_return_to_counts_as_a_reader() -> None:
     assert data.list_readers(world.tables, volume) == []
 
 
-def test_abort_drops_the_canary_without_restoring_a_denied_revision() -> None:
+def test_abort_drops_the_canary_without_restoring_a_denied_revision(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     stage = releasing()
     service = stage.store.tables.named(Service, "web")
     assert service is not None
-    aborted = stage.store.commit(
-        lambda tx: canary.abort(tx, service, "failed", lambda *_: "denied")
-    )
+    monkeypatch.setattr(f"{roll_back_alone.__module__}.find_rollback_denial", lambda *_: "denied")
+    aborted = stage.store.commit(lambda tx: abort_canary(tx, service, "failed"))
     assert (aborted.spec, aborted.canary) == (service.spec, None)

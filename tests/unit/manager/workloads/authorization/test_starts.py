@@ -10,7 +10,6 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.messages.control import RestartTaskRequest, StackServicesRequest
 from skep.domain.options.option import with_value
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.autoscale import AutoscaleSpec
 from skep.domain.spec.service import ServiceSpec
@@ -105,10 +104,9 @@ def test_automatic_rollback_of_a_deployers_update_cannot_scale_up(author: str) -
     world.as_user(deploy_stack, deployment("shop", replace(web, replicas=0)))
 
     def roll_back(tx: Transaction) -> None:
-        caller, stack = act_for(tx, "deployer anna"), tx.named(Stack, "shop")
-        assert stack is not None
+        caller = act_for(tx, "deployer anna")
         tx.update(replace(world.service(NAME), spec=web))
-        writes.check_deferred_step(tx, tx.base, stack, caller, rollback=True)
+        writes.check_deferred_step(tx, tx.base, world.release(), caller, rollback=True)
 
     if author == "admin root":
         world.transact(roll_back)

@@ -391,7 +391,7 @@ def test_deploy_collects_unreferenced_files() -> None:
     assert [row.name for row in store.tables.all(Secret)] == ["shop_key"]
     store.settle_update()
     prune_revisions(store)
-    deploy(store, using("web", ("shop_conf-2",)))
+    deploy(store, using("web", ("shop_conf-2",)), using("worker"))
     store.complete()
     assert not list(store.tables.all(Secret))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.base import ConfigId, replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Config, Service
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference
@@ -36,12 +37,10 @@ def test_each_change_creates_revision_and_latest_are_retained() -> None:
         for _ in range(2):
             store.deploy(with_command("a", f"run-{number}"))
     numbers = [row.number for row in retained_revisions(store)]
-    # No deploy completes. Undoing revision 7 takes the deploys that it replaced, 6 and 1, and the
-    # revision before 6.
-    assert numbers == [*range(REVISION_HISTORY_LIMIT + 6, 6, -1), 6, 5, 1]
+    assert numbers == [*range(REVISION_HISTORY_LIMIT + 6, 6, -1)]
     assert store.tables.count(StackRevision) == len(numbers)
     store.remove(remove_stack, "shop")
-    assert store.tables.count(StackRevision) == 0
+    assert store.tables.count(StackRevision) == store.tables.count(Release) == 0
 
 
 def test_earlier_revision_can_be_redeployed_with_its_services_and_files() -> None:

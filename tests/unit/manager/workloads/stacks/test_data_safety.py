@@ -10,9 +10,10 @@ from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.handovers import ServiceHandover, Successor
 from skep.domain.rows.objects import AnonymousMount, Service, Volume
+from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.spec.jobs import JobStatus, Run, Schedule
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.preview import PreviewSpec
@@ -26,18 +27,21 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import View
-from skep.manager.workloads.stacks.core import partial_rollback, removal, stack_updates
+from skep.manager.workloads.stacks.core import removal
+from skep.manager.workloads.stacks.core.continuation import continue_stack
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.manager.workloads.stacks.core.handover.steps import advance_handovers
 from skep.manager.workloads.stacks.core.previews import isolation, lifecycle
-from skep.manager.workloads.stacks.core.stack_rollback import continue_rollback, fail_update
+from skep.manager.workloads.stacks.core.releases import downgrades
 from tests.support.ledger import build_ledger, copy_on, lost_with
+from tests.unit.manager.api.control.memorystore import MemoryStore, fail_release
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import (
     NOW_NS,
     begin,
     make_mount,
+    make_release,
     make_revision,
     make_service,
     make_spec,
@@ -183,7 +187,7 @@ def test_old_service_runs_until_its_successor_is_prepared(
     successor = task("t", state, desired, service_id=ServiceId("new"), node_id=NodeId("n1"))
     tx = begin(make_service(OLD, handover=renamed_to("new")), make_service(NEW), successor, node())
     stack = replace(make_stack(), spec=StackSpec(name="shop", services=(NEW,)))
-    advance_handovers(tx, stack, DependencyChecker(tx, stack, UPDATE, tx.now_ns))
+    advance_handovers(tx, stack, DependencyChecker(tx, stack, UPDATE, tx.now_ns), set())
     assert is_removing(tx, "old") is is_handed_over
 
 
@@ -192,58 +196,60 @@ def test_manual_rollback_warns_about_scheduled_jobs_only() -> None:
         target = replace(OLD, mode=JOB, schedule=schedule)
         stack = make_stack("shop", make_spec("old", DATA, image="app:2"))
         tx = begin(stack, make_stack_revision(stack), make_service(target, is_removing=True))
-        return partial_rollback.downgraded_services(
-            tx, stack, StackSpec(name="shop", services=(target,))
-        )
+        return downgrades.downgraded_services(tx, stack, StackSpec(name="shop", services=(target,)))
 
     assert find_downgrades(SCHEDULE) == ("old",)
     assert find_downgrades(None) == ()
 
 
-@pytest.mark.parametrize(("image", "writers"), [("app:2", 1), ("app:1", 0)])
-def test_pruned_service_records_a_newer_version_that_has_started(image: str, writers: int) -> None:
-    started = make_spec("old", DATA, image=image)
-    stack = make_stack("shop", OLD, revision=2, complete_revision=1)
-    service = make_service(started, revision=2, task_revision=2, started_revision=2)
-    tx = begin(stack, make_stack_revision(stack), service, make_revision(started, 2))
-    assert partial_rollback.started_writers(tx, stack, ("old",)) == (started,) * writers
+def mark_started(store: MemoryStore, name: str) -> None:
+    service = store.service(name)
+    store.transact(lambda tx: tx.update(replace(service, started_revision=service.revision)))
+
+
+@pytest.mark.parametrize("has_started", [True, False])
+def test_pruned_service_returns_with_a_newer_version_that_has_started(has_started: bool) -> None:
+    store, newer = MemoryStore(), make_spec("old", DATA, image="app:2")
+    store.deploy(OLD)
+    store.complete()
+    store.deploy(newer)
+    if has_started:
+        mark_started(store, "old")
+    store.deploy(make_spec("web"), prune=True)
+    [before] = (change.before for change in store.release().changes if change.before)
+    assert before.task.run.image == ("app:2" if has_started else "app:1")
 
 
 def test_failure_action_of_the_failed_service_pauses_the_stack() -> None:
-    failed = replace(NEW, update=UpdatePolicy(failure_action=FailureAction.PAUSE))
-    update = replace(UPDATE, services=(ServiceChange(name="new", is_waiting=False),))
-    stack = make_stack("shop", OLD, failed, revision=2, update=update)
-    tx = begin(stack, make_stack_revision(make_stack()), make_service(failed))
-    fail_update(tx, stack, update, "new", "it crashed")
-    assert get_update(tx).state is UpdateState.PAUSED
+    store, policy = MemoryStore(), UpdatePolicy(failure_action=FailureAction.PAUSE)
+    store.deploy(OLD)
+    store.complete()
+    store.deploy(OLD, replace(make_spec("web"), update=policy))
+    store.transact(lambda tx: fail_release(tx, "shop", "web"))
+    assert get_update(store.tables).state is UpdateState.PAUSED
 
 
 @pytest.mark.parametrize(
-    ("job", "fields", "is_removed"),
-    [
-        (JobStatus(), {}, True),
-        (ACTIVE, {}, False),
-        (JobStatus(), {"before": 1}, False),
-        (JobStatus(), {"is_retained": True}, False),
-    ],
-    ids=["new", "still running", "existed before", "retained"],
+    ("job", "removed", "is_removed"),
+    [(JobStatus(), ("new",), True), (ACTIVE, ("new",), False), (JobStatus(), (), False)],
+    ids=["new", "still running", "existed before"],
 )
 def test_rollback_removes_only_new_jobs_that_have_finished(
-    job: JobStatus, fields: dict[str, Any], is_removed: bool
+    job: JobStatus, removed: tuple[str, ...], is_removed: bool
 ) -> None:
-    change = ServiceChange(name="new", is_waiting=False, **fields)
-    update = replace(UPDATE, state=UpdateState.ROLLBACK_STARTED, services=(change,))
-    stack = make_stack(update=update)
-    tx = begin(stack, make_service(replace(NEW, mode=JOB), job=job))
-    continue_rollback(tx, stack, update, lambda: "id")
+    update = replace(UPDATE, state=UpdateState.ROLLBACK_STARTED, removed=removed)
+    release = make_release(update, kind=ReleaseKind.ROLLBACK)
+    tx = begin(make_stack(), release, make_service(replace(NEW, mode=JOB), job=job))
+    continue_stack(tx, "shop", lambda: "id")
     assert is_removing(tx, "new") is is_removed
 
 
-def test_prune_leaves_a_service_of_another_stack_with_the_same_name() -> None:
-    stack = make_stack(update=replace(UPDATE, removed=("old",)))
-    tx = begin(stack, make_service(OLD, "bank"))
-    stack_updates.complete(tx, stack)
-    assert not is_removing(tx, "old")
+@pytest.mark.parametrize("stack", ["shop", "bank"])
+def test_prune_leaves_a_service_of_another_stack_with_the_same_name(stack: str) -> None:
+    release = make_release(replace(UPDATE, removed=("old",), author="manager local"))
+    tx = begin(make_stack(), release, make_service(OLD, stack))
+    continue_stack(tx, "shop", lambda: "id")
+    assert is_removing(tx, "old") is (stack == "shop")
 
 
 def test_removal_waits_for_dependents_and_leaves_other_stacks() -> None:
@@ -346,21 +352,22 @@ def test_manual_rollback_warns_about_storage_that_a_later_spec_dropped() -> None
     stack = make_stack("shop", current)
     tx = begin(stack, service, make_revision(started, 2), make_revision(current, 3))
     target = StackSpec(name="shop", services=(OLD,))
-    assert partial_rollback.downgraded_services(tx, stack, target) == ("old",)
+    assert downgrades.downgraded_services(tx, stack, target) == ("old",)
 
 
 @pytest.mark.parametrize(("mounts", "is_restored"), [((DATA,), False), ((), True)])
 def test_rollback_does_not_restore_a_second_writer_of_retained_storage(
     mounts: tuple[Mount, ...], is_restored: bool
 ) -> None:
-    edges = (Dependency(service="web", on="old", condition=Condition.STARTED),)
-    services = (make_spec("old", *mounts), make_spec("web"))
-    base = make_stack(spec=StackSpec(name="shop", services=services, dependencies=edges))
-    change = ServiceChange(name="new", is_waiting=False)
-    update = replace(UPDATE, services=(change,), removed=("old",))
-    stack = make_stack("shop", NEW, revision=2, update=update)
-    tx = begin(stack, make_service(NEW, started_revision=1), make_revision(NEW))
-    spec = partial_rollback.plan_rollback(tx, stack, update, make_stack_revision(base)).spec
-    names = {service.name for service in spec.services}
-    assert names == ({"new", "web", "old"} if is_restored else {"new", "web"})
-    assert spec.dependencies == (edges if is_restored else ())
+    store = MemoryStore()
+    store.deploy(make_spec("old", *mounts))
+    store.complete()
+    store.deploy(NEW, prune=True)
+    old = store.service("old")
+    store.transact(lambda tx: tx.remove(Service, old.id))
+    mark_started(store, "new")
+    store.transact(lambda tx: fail_release(tx, "shop", "new"))
+    [stack] = store.tables.all(Stack)
+    assert {spec.name for spec in stack.spec.services} == (
+        {"new", "old"} if is_restored else {"new"}
+    )

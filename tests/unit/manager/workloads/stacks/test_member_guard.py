@@ -30,10 +30,10 @@ from skep.manager.api.control.core.services import create_service, rollback_serv
 from skep.manager.api.control.core.stacks import deploy_stack, remove_stack
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.volumes.member_data import record_writer
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.resources.core.volumes import describe_usage, remove_volume
-from skep.manager.workloads.stacks.core.partial_rollback import plan_rollback
+from skep.manager.workloads.stacks.core.releases import progress, records
 from tests.support.ledger import build_ledger, copy_on
+from tests.unit.manager.api.control.memorystore import fail_release
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import begin, make_volume
 from tests.unit.stackfile.files import load
@@ -72,7 +72,8 @@ class World:
     def settle(self) -> None:
         """Complete the updates that are in progress."""
         for stack in self.tx.all(Stack):
-            self.tx.update(replace(stack, update=None))
+            for release in records.list_open(self.tx, stack.id):
+                progress.commit(self.tx, stack, release)
         self.tx.update(replace(self.db, update=None))
 
     def write(self, name: str, *slots: int, on: str = "", **fields: Any) -> None:
@@ -193,10 +194,11 @@ def test_requested_stack_rollback_does_not_return_to_an_empty_volume(
         make_volume("shop_data" if volume else "shop_data-1", ledger=build_ledger(place))
     )
     world.start(1)
+    fail_release(world.tx, "shop", "shop_db")
     (stack,) = world.tx.all(Stack)
     assert stack.update is not None
-    base = min(revisions_of(world.tx, stack), key=lambda row: row.number)
-    assert bool(plan_rollback(world.tx, stack, stack.update, base).retained) == is_retained
+    assert (stack.update.partial is not None) == is_retained
+    assert stack.update.state.is_rollback != is_retained
 
 
 def test_numbered_service_without_members_is_not_guarded(world: World) -> None:

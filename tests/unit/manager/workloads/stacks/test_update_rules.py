@@ -7,27 +7,27 @@ from typing import Any
 import pytest
 
 from skep.domain.base import NodeId, ServiceId, replace
-from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Object, Service, Task, TaskStatus
 from skep.domain.rows.problems import Cause, ProblemCode
+from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.order import Condition, Dependency
-from skep.domain.spec.service import Port, ServiceMode, ServiceSpec, StackSpec, UpdatePolicy
+from skep.domain.spec.service import Port, ServiceMode, StackSpec, UpdatePolicy
 from skep.errors import CallError
-from skep.manager.workloads.stacks.core import docker_stacks, stack_updates
+from skep.manager.workloads.stacks.core import docker_stacks
+from skep.manager.workloads.stacks.core.continuation import continue_stack
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.provenance import Pending, read_pending
-from skep.manager.workloads.stacks.core.stack_changes import apply_change
+from skep.manager.workloads.stacks.core.releases.changes import apply_change
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import (
     begin,
+    make_release,
     make_revision,
     make_service,
     make_spec,
     make_stack,
-    make_stack_revision,
 )
 
 WEB, DB = make_spec("web"), make_spec("db", replicas=2)
@@ -146,51 +146,16 @@ def test_new_service_is_not_done_until_it_has_run_for_a_moment() -> None:
 def test_deferred_change_cannot_take_a_port_that_is_in_use() -> None:
     ports = (Port(target=80, published=8080),)
     tx = begin(make_service(replace(DB, ports=ports), "bank"))
-    specs = {"web": replace(WEB, ports=ports)}
-    assert "8080" in apply_change(tx, make_stack(), specs, WEB_WAITS, lambda: "id")
+    release = make_release(UPDATE, SpecChange(name="web", after=replace(WEB, ports=ports)))
+    assert "8080" in apply_change(tx, make_stack(), release, WEB_WAITS, lambda: "id")
     assert tx.is_empty
-
-
-@pytest.mark.parametrize("is_new", [False, True])
-def test_waiting_change_carries_over_unless_a_new_revision_has_applied_it(is_new: bool) -> None:
-    stack = make_stack("shop", DB, WEB, update=UPDATE)
-    tx = begin(stack, make_service(DB))
-    pending = read_pending(tx, stack)
-    if is_new:
-        tx.create(make_stack_revision(stack))
-    request = DeployStackRequest(request_id="r", spec=stack.spec)
-    update = stack_updates.start_update(
-        tx, stack, {}, (), request, pending=pending, written=("db", "web")
-    )
-    assert update.services == ((DB_CHANGED,) if is_new else UPDATE.services)
-
-
-@pytest.mark.parametrize(
-    ("spec", "is_checked", "service_revision", "is_restorable"),
-    [(DB, False, 1, False), (DB, False, 10, True), (JOB, False, 10, False), (JOB, True, 10, True)],
-)
-def test_pruned_service_is_restored_unchecked_only_if_its_spec_was_authorized(
-    spec: ServiceSpec, is_checked: bool, service_revision: int, is_restorable: bool
-) -> None:
-    stack = make_stack("shop", spec, revision=2, complete_revision=1)
-    current = make_spec("db", image="app:2")
-    tx = begin(
-        stack,
-        make_stack_revision(stack, is_checked=is_checked),
-        make_service(current, revision=service_revision),
-        *(make_revision(current, number) for number in range(1, service_revision + 1)),
-    )
-    request = DeployStackRequest(request_id="r", spec=stack.spec)
-    update = stack_updates.start_update(
-        tx, stack, {}, ("db",), request, pending=Pending(), written=()
-    )
-    assert update.restorable == (("db",) if is_restorable else ())
 
 
 def test_update_of_a_stack_that_is_being_removed_does_not_advance() -> None:
-    tx = begin(make_stack("shop", WEB, DB, update=UPDATE, is_removing=True))
-    stack_updates.advance(tx, "shop", lambda: "id")
-    assert tx.is_empty
+    release = make_release(UPDATE, SpecChange(name="web", after=WEB))
+    tx = begin(make_stack("shop", WEB, DB, is_removing=True), release)
+    continue_stack(tx, "shop", lambda: "id")
+    assert tx.count(Service) == tx.count(Release) == 0
 
 
 @pytest.mark.parametrize(
@@ -224,8 +189,7 @@ def test_docker_cannot_write_to_a_stack_that_is_being_removed() -> None:
 
 
 def test_docker_does_not_discard_an_active_update() -> None:
-    stack = make_stack("shop", DB, update=UPDATE)
-    tx = begin(stack)
+    tx = begin(make_stack("shop", DB), make_release(UPDATE))
     docker_stacks.write_spec(tx, "shop", WEB, lambda: "id")
     assert tx.is_empty
 
