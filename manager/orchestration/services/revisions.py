@@ -284,20 +284,6 @@ def roll_back(  # noqa: PLR0913 - independent options
     return rolled_back
 
 
-def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
-    """Return whether a retained revision of a service has this spec.
-
-    The fields that a rollback carries over are ignored: replicas, forced restarts and the stop
-    policy.
-    """
-
-    def matches(old: ServiceSpec) -> bool:
-        task = replace(old.task, force_update=spec.task.force_update)
-        return _with_stop_policy_of(replace(old, replicas=spec.replicas, task=task), spec) == spec
-
-    return matches(service.spec) or any(matches(row.spec) for row in view.revisions_of(service.id))
-
-
 def find_rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
     """Return why an earlier spec cannot be restored, or "" if it can."""
     conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
@@ -571,6 +557,8 @@ def _add_revision(  # noqa: PLR0913 - the fields of the row
         is_restored = is_rollback or restored is not None
         shipments.ship_changes(tx, old, service.spec, is_rollback=is_restored)
     principal = derive_principal(tx, service, service.spec)
+    if restored is not None:
+        principal = principal.limited_by(restored.principal)
     spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
     tx.create(
         Revision(

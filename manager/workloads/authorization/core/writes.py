@@ -19,7 +19,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.domain.secret_variables import variable_secrets
 from skep.domain.spec.service import ServiceSpec
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, Rejected
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.authors import UNKNOWN_USER, find_user
@@ -80,6 +80,15 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         _check_secret_values(tx)
         node_costs.check_costs(tx, user)
     restarts.check_restarts(tx)
+
+
+def is_allowed(tx: Transaction) -> bool:
+    """Return whether `check_writes` accepts a transaction as a request from its caller."""
+    try:
+        _check_as(tx, tx.base, permissions.limited_user(tx.base, tx.caller))
+    except (CallError, Rejected):
+        return False
+    return True
 
 
 def check_deferred_step(

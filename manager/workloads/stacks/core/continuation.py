@@ -17,7 +17,7 @@ from skep.manager.database.store.core.authors import act_for, audit_deferred, au
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.orchestration.services import canary, canary_status, failed_images
-from skep.manager.workloads.authorization.core.writes import check_deferred_step
+from skep.manager.workloads.authorization.core.writes import check_deferred_step, is_allowed
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
@@ -75,8 +75,7 @@ def handle_failure(tx: Transaction, service: Service) -> Service:
         is_optional = DependencyChecker(tx, stack, release.status, tx.now_ns).is_optional(name)
         if not is_optional:
             is_due |= rollback.is_due(tx, release, name)
-            tx.caller = tx.caller or act_for(tx, release.status.author)
-            _take_step(tx, release, partial(rollback.fail, name=name, reason=status.reason))
+            _fail_release(tx, release, name, status.reason)
 
     current = find(tx, Service, service.id)
     if is_due and current.revision == service.revision and not current.is_removing:
@@ -99,6 +98,19 @@ def abort_canary(tx: Transaction, service: Service, verdict: Text = "") -> Servi
     )
     marked = replace(service.canary, is_aborted_by_user=not verdict)
     return handle_failure(tx, canary.write_status(tx, replace(service, update=status), marked))
+
+
+def _fail_release(tx: Transaction, release: Release, name: str, reason: Text) -> None:
+    """Fail a release now, unless a user who aborts it lacks the permissions of its author.
+
+    That user rolls back only the aborted service, and the release's next step does the rest.
+    """
+    step = Transaction(tx, tx.now_ns)
+    step.caller = tx.caller or act_for(step, release.status.author)
+    _take_step(step, release, partial(rollback.fail, name=name, reason=reason))
+    if tx.caller is None or is_allowed(step):
+        tx.caller = step.caller
+        tx.merge(step)
 
 
 def _has_applied(release: Release, name: str) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -23,7 +24,6 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
 from skep.manager.orchestration.services.numbering import next_stack_number
-from skep.manager.orchestration.services.revisions import has_run
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
@@ -161,6 +161,10 @@ def _without_digests(stack: StackSpec) -> StackSpec:
     return replace(stack, services=tuple(services))
 
 
+def _has_run(view: View, job: Service, spec: ServiceSpec) -> bool:
+    return any(is_same_definition(row.spec, spec) for row in view.revisions_of(job.id))
+
+
 def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
     """Reject a job spec that has never run and requires admin permissions.
 
@@ -173,7 +177,7 @@ def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
     deployer = permissions.stack_deployer(stack.name)
     for spec in stack.services:
         job = tx.named(Service, spec.name)
-        if job is not None and spec.mode.is_job and not has_run(tx, job, spec):
+        if job is not None and spec.mode.is_job and not _has_run(tx, job, spec):
             permissions.check_service(tx, deployer, job, replace(job, spec=spec))
         elif job is None and spec.mode.is_job and not spec.runs_on_deploy:
             # The rollback recreates it, and no revision of the job shows what it has run.

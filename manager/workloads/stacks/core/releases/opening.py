@@ -22,13 +22,13 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain.stacks import describe_rollback
 from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.authors import author_of, principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import allows_downgrade, last_started
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.group_rules import list_waiting
-from skep.manager.workloads.resources.core.stack_revisions import record_ending
+from skep.manager.workloads.resources.core.stack_revisions import list_pending, record_ending
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.deploy_scope import DeployScope
 from skep.manager.workloads.stacks.core.releases import records, watch
@@ -76,6 +76,9 @@ class DeployOpening:
             is_listed = release.kind is not ReleaseKind.UPDATE and self._scope.written is None
             return change.after is not None and (is_listed or self._request.prune)
         is_same = change.after is not None and _is_same_request(change.after, spec)
+        if release.status.state.is_rollback and change.name in list_pending(self._tx, release):
+            # A rollback is exempt from quotas, so it must not apply a new count.
+            is_same = change.after == spec
         return self._scope.is_written(spec.name) and (release.status.state.is_paused or not is_same)
 
     def open(
@@ -136,7 +139,11 @@ class DeployOpening:
             count = spec.replicas if spec.name in self.waiting else change.after.replicas
             return replace(change, after=replace(spec, replicas=count))
 
-        records.save(self._tx, replace(release, changes=tuple(map(adjust, release.changes))))
+        changes = tuple(map(adjust, release.changes))
+        if any(change.name in self.waiting for change in {*changes} - {*release.changes}):
+            # The quota is checked when the spec is applied.
+            release = records.with_status(release, author=author_of(self._tx))
+        records.save(self._tx, replace(release, changes=changes))
 
     def _describe(self, old: Stack, stack: Stack, rows: Mapping[str, Service | None]) -> Release:
         """Return the release of the request's own changes."""
@@ -145,7 +152,7 @@ class DeployOpening:
         changes = tuple(
             _read_change(tx, row, self._specs.get(name), listed.get(name))
             if row is not None
-            else SpecChange(name=name, before=committed.get(name), after=self._specs[name])
+            else replace(committed.get(name) or SpecChange(name=name), after=self._specs[name])
             for name, row in rows.items()
         )
         orphans = (s for name, s in listed.items() if name not in self._specs and name not in rows)
@@ -370,14 +377,21 @@ def _with_last_writer(view: View, change: SpecChange) -> SpecChange:
     )
 
 
-def _list_committed(view: View, stack: Stack) -> dict[str, ServiceSpec | None]:
-    """Return the last committed spec of each listed service, for use if the service is down."""
-    specs: dict[str, ServiceSpec | None] = {**by_name(stack.spec.services)}
+def _list_committed(view: View, stack: Stack) -> dict[str, SpecChange]:
+    """Return a change from the last committed spec of each listed service, in case it is down."""
+    listed = by_name(stack.spec.services)
+    committed = {name: SpecChange(name=name, before=spec) for name, spec in listed.items()}
     for release in reversed(records.list_releases(view, stack.id)):
         is_on_trial = release.is_open and release.kind is not ReleaseKind.ROLLBACK
-        changes = (change for change in release.changes if change.name in specs)
-        specs |= {c.name: c.before if is_on_trial else c.after for c in changes}
-    return specs
+        # A single update may have joined another user's deploy.
+        author = principal_of(release.status.author if release.kind is ReleaseKind.UPDATE else "")
+        for change in (change for change in release.changes if change.name in listed):
+            spec, principal = change.before if is_on_trial else change.after, change.principal
+            if spec is not None and spec != change.before:
+                # The stack's revisions know only the authors of the specs that they list.
+                principal = None if is_same_definition(spec, listed[spec.name]) else author
+            committed[change.name] = SpecChange(name=change.name, before=spec, principal=principal)
+    return committed
 
 
 def _list_restarts(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.base import replace
+from skep.domain.principal import UNKNOWN_PRINCIPAL
 from skep.domain.releases import is_same_version, step_jobs, step_parent
 from skep.domain.revisions import is_same_definition, is_same_release
 from skep.domain.rows.objects import Revision, Service, revision_id
@@ -60,7 +61,7 @@ def fail(tx: Transaction, stack: Stack, release: Release, name: str, reason: Tex
         records.discard(tx, release)
         return
     service = tx.named(Service, name)
-    is_aborted = bool(service and service.canary and service.canary.is_aborted_by_user)
+    is_aborted = service is not None and (service.canary or service).is_aborted_by_user
     release = records.with_status(release, failed=name, reason=reason, is_aborted=is_aborted)
     record(tx, stack, release)
     if is_due(tx, release, name):
@@ -128,7 +129,11 @@ class _Rollback:
         tx, target = self._tx, None
         if change.before is not None and change.revision is not None:
             target = tx.get(Revision, revision_id(service.id, change.revision)) or Revision(
-                id="", service_id=service.id, number=change.revision, spec=change.before
+                id="",
+                service_id=service.id,
+                number=change.revision,
+                spec=change.before,
+                principal=change.principal or UNKNOWN_PRINCIPAL,
             )
             count = (change.after or change.before).replicas
             target = _with_count(tx, service, replace(target, spec=change.before), count)
