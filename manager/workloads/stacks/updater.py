@@ -74,5 +74,5 @@ class StackUpdater(Reconciler):
 
 
 def _is_active(view: View, stack: Stack) -> bool:
-    is_updating = any(release.status.state.is_active for release in view.releases_of(stack.id))
+    is_updating = any(release.is_advancing for release in view.releases_of(stack.id))
     return is_updating or stack.is_removing or bool(stack.leaving)

@@ -68,6 +68,11 @@ class Release(Object, frozen=True, kw_only=True):
         return self.watch is None and (self.status.state.is_active or self.status.state.is_paused)
 
     @property
+    def is_advancing(self) -> bool:
+        """Whether it needs further steps. A paused update still follows its service."""
+        return self.is_open if self.kind is ReleaseKind.UPDATE else self.status.state.is_active
+
+    @property
     def is_watched(self) -> bool:
         """Whether a crash loop can still fail it."""
         return self.watch is not None and self.watch.is_active

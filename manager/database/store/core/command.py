@@ -7,6 +7,7 @@ beforehand. The commit index becomes the version of each written object.
 
 from __future__ import annotations
 
+import zlib
 from collections import Counter
 from collections.abc import Sequence
 
@@ -17,6 +18,7 @@ from skep.domain.base import SECOND_NS, Struct
 from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import IdempotencyRecord, Object, Task
+from skep.domain.rows.releases import Release
 from skep.domain.rows.users import AuditEntry
 from skep.domain.tasktext import drop_task_text, may_contain_task_text
 from skep.errors import Fatal
@@ -27,6 +29,11 @@ from skep.manager.database.store.core.tables import KINDS, TABLES, Tables
 COMMAND_CHANGES_LIMIT = 1100
 # Raft's own limit is 1.5 MiB; the rest is for the command's other fields.
 COMMAND_BYTES_LIMIT = 1535 * 1024
+
+# A release has two similar copies of each spec, and a deploy may write several releases. Larger
+# ones are therefore stored as a compressed byte string, instead of a map.
+PLAIN_RELEASE_LIMIT_BYTES = 16 * 1024
+_BYTE_STRING_MARKERS = b"\xc4\xc5\xc6"
 
 # COMMAND_CHANGES_LIMIT tasks fit into a command if their status text has at most this many
 # characters (including multibyte characters) and they are attached to fewer than this many
@@ -106,9 +113,12 @@ def decode_row(wire: WireChange, level: int) -> Object:
     decoder = _row_decoders.get(wire.kind)
     if decoder is None:
         raise WrittenByNewer
+    data = wire.data
+    if decoder.type is Release and memoryview(data)[0] in _BYTE_STRING_MARKERS:
+        data = msgspec.Raw(zlib.decompress(msgspec.msgpack.decode(data, type=bytes)))
     if level < FEATURE_LEVEL:
-        return decoder.decode(conversions.upgrade(wire.kind, wire.data, level))
-    return decoder.decode(wire.data)
+        return decoder.decode(conversions.upgrade(wire.kind, data, level))
+    return decoder.decode(data)
 
 
 def encode_row(row: Object, level: int = FEATURE_LEVEL) -> WireChange:
@@ -126,6 +136,8 @@ def encode_row(row: Object, level: int = FEATURE_LEVEL) -> WireChange:
     raw = msgspec.Raw(data)
     if level < FEATURE_LEVEL:
         raw = conversions.downgrade(kind, raw)
+    elif type(row) is Release and len(data) > PLAIN_RELEASE_LIMIT_BYTES:
+        raw = msgspec.Raw(_encoder.encode(zlib.compress(data, level=1)))
     return WireChange(kind=kind, id=row.id, data=raw)
 
 

@@ -9,6 +9,7 @@ from skep.domain.messages.images import ImageNeeds, NeededImage
 from skep.domain.rows.images import Image, image_id, named_images
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import BUILTIN_REGISTRY, ImageName, parse_image
@@ -21,12 +22,13 @@ from skep.manager.workloads.images.core.registry import address_of
 def image_needs(view: View, references: Collection[str]) -> ImageNeeds:
     """Return the images among `references` that are still needed, and where to fetch them.
 
-    An image is needed if a service, or a retained service or stack revision, refers to it.
+    An image is needed if a service, or a retained revision or release, refers to it.
     """
     specs = (
         *(service.spec for service in view.all(Service)),
         *(revision.spec for revision in view.all(Revision)),
         *(spec for revision in view.all(StackRevision) for spec in revision.spec.services),
+        *(spec for release in view.all(Release) for spec in release.list_specs()),
     )
     uses = {
         (text, digest, spec.task.run.container.pull_policy is PullPolicy.NEVER)

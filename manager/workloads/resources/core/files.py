@@ -479,7 +479,7 @@ def _find_expired_content(view: View, stack: Stack) -> set[str]:
         complete += revision.number <= stack.complete_revision and not revision.failure
     # The latest release can be undone, however old the revisions before it are.
     releases = sorted(view.releases_of(stack.id), key=lambda row: -row.position)
-    needed = (row for row in releases if row.is_open or row is releases[0])
+    needed = (row for row in releases if row.is_open or row.is_watched or row is releases[0])
     restorable = (spec for row in needed for spec in row.list_specs())
     specs = (*list_needed_specs(view), *stack.spec.services, *restorable) if expired else ()
     return expired - {use.id for spec in specs for _, use in files_of(spec)}

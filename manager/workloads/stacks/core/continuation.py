@@ -13,7 +13,9 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import FailureAction
 from skep.domain.tasktext import Text
 from skep.errors import CallError
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for, audit_deferred, author_of
+from skep.manager.database.store.core.command import is_too_big, wire_size
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.step import TEXT_LIMIT
 from skep.manager.orchestration.services import canary, canary_status, failed_images
@@ -47,7 +49,7 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
             return None
     due_at_ns = []
     for release in reversed(records.list_releases(tx, stack_id)):
-        if release.is_watched or release.status.state.is_active:
+        if release.is_watched or release.is_advancing:
             step: _Step = partial(progress.advance, new_id=new_id)
             act_for(tx, release.status.author)
             due_at_ns.append(_take_step(tx, release, watch.check if release.is_watched else step))
@@ -71,7 +73,7 @@ def handle_failure(tx: Transaction, service: Service) -> Service:
     is_kept = release is not None and release.status.keep_on_failure
     is_due = is_abort or (status.policy.failure_action is FailureAction.ROLLBACK and not is_kept)
     is_optional = False
-    if stack and release and release.status.state is UpdateState.UPDATING:
+    if stack and not stack.is_removing and release and release.status.state is UpdateState.UPDATING:
         is_optional = DependencyChecker(tx, stack, release.status, tx.now_ns).is_optional(name)
         if not is_optional:
             is_due |= rollback.is_due(tx, release, name)
@@ -133,6 +135,7 @@ def _take_step(tx: Transaction, release: Release, take: _Step) -> int | None:
     ):
         action = "AutomaticRollback" if is_rollback else "ContinueDeploy"
         try:
+            _check_size(step)
             check_deferred_step(step, tx, release, caller, rollback=is_rollback)
         except CallError as error:
             _pause(tx, release, step, error.message)
@@ -142,6 +145,13 @@ def _take_step(tx: Transaction, release: Release, take: _Step) -> int | None:
     quotas.set_owner(step, release.owner)
     tx.merge(step)
     return retry_at_ns
+
+
+def _check_size(step: Transaction) -> None:
+    """Reject a step that the store would reject on every attempt."""
+    changes = step.changes()
+    if is_too_big(len(changes), sum(map(wire_size, changes))):
+        raise failed_precondition("it is too large for one command; deploy fewer services at once")
 
 
 def _pause(tx: Transaction, release: Release, denied: Transaction, denial: str) -> None:

@@ -28,6 +28,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import allows_downgrade, last_started
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.group_rules import list_waiting
+from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import list_pending, record_ending
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.deploy_scope import DeployScope
@@ -98,6 +99,8 @@ class DeployOpening:
             self._adjust(release, unfinished)
             rows = {name: row for name, row in rows.items() if name not in unfinished}
         if not (is_revised or rows or self._replaced or self._has_new_verdict(old)):
+            if self._request.prune and not self._continued:
+                prune_networks(tx, stack, stack.spec)
             return ()
         release = self._describe(old, stack, rows)
         for undone in self._scope.undone:

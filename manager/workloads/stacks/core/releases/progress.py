@@ -51,7 +51,7 @@ def _follow_service(tx: Transaction, release: Release) -> None:
         records.discard(tx, release)
     elif service.released_revision == service.revision:
         records.save_as_latest(tx, records.as_committed(release, tx.now_ns))
-    elif service.update is not None and service.update.state.is_paused:
+    elif service.update and service.update.state.is_paused and release.status.state.is_active:
         records.pause(tx, release, service.update.message)
 
 

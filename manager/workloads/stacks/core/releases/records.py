@@ -17,6 +17,9 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
 
+# A Docker client's deploy has a row for each service, and one command must be able to delete all.
+HISTORY_ROWS_LIMIT = 250
+
 
 def list_releases(view: View, stack_id: str) -> list[Release]:
     """Return a stack's releases, starting with the one that was last opened or committed."""
@@ -52,10 +55,12 @@ def save_as_latest(tx: Transaction, release: Release) -> Release:
     position = 1 + max((row.position for row in tx.releases_of(release.stack_id)), default=0)
     release = replace(release, id=release.id or f"{release.stack_id}.{position}", position=position)
     save(tx, release)
-    numbers = set()
-    for row in list_releases(tx, release.stack_id):
-        numbers.add(row.number)
-        if len(numbers) >= REVISION_HISTORY_LIMIT and not (row.is_open or _is_shown(row)):
+    numbers = set[int]()
+    for index, row in enumerate(list_releases(tx, release.stack_id)):
+        # Undoing the oldest release needs the revision before it.
+        if len(numbers) < REVISION_HISTORY_LIMIT - 1 and index < HISTORY_ROWS_LIMIT:
+            numbers.add(row.number)
+        if row.number not in numbers and not (row.is_open or row.is_watched or _is_shown(row)):
             discard(tx, row)
     return release
 
