@@ -17,8 +17,9 @@ from skep.domain.rows.operations import (
     OperationWait,
     WaitReason,
 )
-from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.releases import ReleaseKind, list_active
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.tasktext import Text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
@@ -39,9 +40,11 @@ def list_derived(view: View) -> Iterator[Operation]:
         if node.availability is Availability.DRAIN and node.reboot is None:
             drain = _describe_drain(view, node)
             yield from () if drain.is_finished else (drain,)
-    stacks = [row for row in view.all(Stack) if row.update and row.update.state.is_active]
-    yield from (_describe_stack(view, stack) for stack in stacks)
-    covered = {change.name for row in stacks if row.update for change in row.update.services}
+    covered = set[str]()
+    for stack in view.all(Stack):
+        for update in list_active(view.releases_of(stack.id)):
+            covered.update(change.name for change in update.services)
+            yield _describe_stack(view, stack, update)
     for service in view.all(Service):
         if service.update and service.update.state.is_active and service.name not in covered:
             yield _describe_service(view, service)
@@ -59,8 +62,8 @@ def find_derived(view: View, ref: str) -> Operation | None:
     service = (
         view.named(Service, name.removeprefix(_SERVICE)) if name.startswith(_SERVICE) else None
     )
-    if stack is not None and stack.update is not None:
-        latest, update = _describe_stack(view, stack), (stack.update.revision, stack.update.state)
+    if stack is not None and (status := _find_status(view, stack, number)):
+        latest, update = _describe_stack(view, stack, status), (stack.revision, status.state)
     elif service is not None and service.update is not None:
         latest = _describe_service(view, service)
         update = service.update.revision, service.update.state
@@ -99,9 +102,19 @@ def _describe_drain(view: View, node: Node) -> Operation:
     return replace(drain, phase=phase, waiting_for=wait)
 
 
-def _describe_stack(view: View, stack: Stack) -> Operation:
-    update = stack.update
-    assert update is not None, stack.id
+def _find_status(view: View, stack: Stack, number: str) -> StackUpdate | None:
+    """Return the status of a stack's release with this number, or else that of the stack."""
+    rows = (row for row in view.releases_of(stack.id) if row.kind is not ReleaseKind.UPDATE)
+    for row in sorted(rows, key=lambda row: not row.is_open):
+        revision = view.get(StackRevision, stack_revision_id(stack.id, row.number))
+        # A part of a release can be committed, although the rest has been undone.
+        is_intact = row.is_open or (revision is not None and revision.outcome is None)
+        if is_intact and str(row.status.revision) == number:
+            return row.status
+    return stack.update
+
+
+def _describe_stack(view: View, stack: Stack, update: StackUpdate) -> Operation:
     services = filter(None, (view.named(Service, change.name) for change in update.services))
     release = Operation(
         id=f"{_STACK}{stack.name}.{update.revision}",

@@ -7,6 +7,7 @@ that starts without its dependency may crash, which would pause the rollback.
 from __future__ import annotations
 
 from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import list_active
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import DependencyGraph
@@ -24,11 +25,12 @@ def awaits_restored_dependency(view: View, service: Service) -> bool:
     Nodes start a task after its owners, whose rollback may need that task to be prepared.
     """
     stack = view.get(Stack, service.stack_id or "")
-    update = None if stack is None else stack.update
-    if stack is None or update is None or update.state is not UpdateState.ROLLBACK_STARTED:
+    updates = list_active(view.releases_of(service.stack_id or ""))
+    failed = {update.failed for update in updates if update.state.is_rollback}
+    if stack is None or not failed:
         return False
     graph = DependencyGraph(stack.spec.dependencies)
-    affected = {update.failed, *graph.find_dependents(update.failed)}
+    affected = failed.union(*map(graph.find_dependents, failed))
     group = group_of(view, service)
     owners = () if group is None else group.find_owners(service.name)
     names = (name for name in graph.find_dependencies(service.name) if name not in owners)

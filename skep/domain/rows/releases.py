@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 
 from skep.domain.base import StackId, Struct
 from skep.domain.principal import Principal
@@ -85,3 +86,12 @@ class Release(Object, frozen=True, kw_only=True):
         """Return all service specs that it holds."""
         specs = (spec for change in self.changes for spec in (change.before, change.after) if spec)
         return (*specs, *(() if self.settings is None else self.settings.services))
+
+
+def list_active(releases: Iterable[Release]) -> list[StackUpdate]:
+    """Return the statuses of the deploys, rollbacks and restarts that are in progress.
+
+    `Stack.update` has the state of only one release, which may be paused while others continue.
+    """
+    rows = sorted(releases, key=lambda row: row.position)
+    return [row.status for row in rows if row.kind is not ReleaseKind.UPDATE and row.is_advancing]

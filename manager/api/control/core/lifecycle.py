@@ -10,7 +10,7 @@ from skep.domain.options.option import with_value
 from skep.domain.releases import step_jobs
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
-from skep.domain.rows.releases import ReleaseKind
+from skep.domain.rows.releases import ReleaseKind, list_active
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -192,10 +192,10 @@ def take_down_stack(tx: Transaction, request: StackServicesRequest) -> StackServ
     named = {_resolve_name(stack, name, specs) for name in request.services}
     named |= {row.name for row in _with_dependents(tx, [row for row in live if row.name in named])}
     names = {*named, *(job.name for name in named for job in step_jobs(specs[name]))}
-    teardown.check_not_updating(stack, names)
+    teardown.check_not_updating(tx, stack, names)
     services = [row for row in live if row.name in names or not named]
     teardown.check_no_exclusive_run(tx, services)
-    is_updating = stack.update is not None and stack.update.state.is_active
+    is_updating = bool(list_active(tx.releases_of(stack.id)))
     is_all = not named or (len(services) == len(live) and not is_updating)
     teardown.take_down(tx, stack, services, is_all=is_all)
     changed = tuple(row.name for row in services)
@@ -257,8 +257,8 @@ def _select(
     stack = _find_stack(tx, request)
     if stack.is_down:
         raise failed_precondition(f"stack {stack.name!r} is down; to deploy it, run 'skep up'")
-    if stack.update is not None and stack.update.state.is_active and not allow_update:
-        for name in stack.update.awaiting_promotion:
+    for update in () if allow_update else list_active(tx.releases_of(stack.id)):
+        for name in update.awaiting_promotion:
             raise _awaiting_promotion_error(name)
         if not _find_service_without_data(tx, stack):
             raise failed_precondition(

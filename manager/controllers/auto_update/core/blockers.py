@@ -61,7 +61,7 @@ def _list_undecided(stack: Stack, services: Sequence[Service]) -> Iterator[str]:
         if update.state.is_active:
             yield f"the release of revision {update.revision} is in progress"
     if stack.active_watch is not None:
-        yield f"revision {stack.revision} is still being watched for crashes"
+        yield f"revision {stack.active_watch.revision} is still being watched for crashes"
     for service in services:
         state = None if service.update is None or service.is_stopped else service.update.state
         if state is not None and (state.is_active or state.is_paused):

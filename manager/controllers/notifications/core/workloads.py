@@ -13,6 +13,7 @@ from skep.domain.rows.notifications import Incident
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, TaskState
+from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import StackSpec
 from skep.domain.stackstatus import has_failed
@@ -92,6 +93,13 @@ class Workloads:
 
     def _check_release(self, stack: Stack) -> Condition:
         key, update = f"release/{stack.id}", stack.update
+        deploy = stack.last_deploy
+        if update and deploy and deploy.rollback_message and not update.failed:
+            # The stack has the status of another release, which has outlasted that rollback.
+            state = UpdateState.ROLLBACK_COMPLETED
+            update = StackUpdate(
+                state=state, revision=deploy.revision, reason=deploy.rollback_message
+            )
         if update is None or update.state.is_active:
             return Condition(key, State.UNKNOWN)
         if not has_failed(update):
@@ -116,7 +124,7 @@ class Workloads:
             return Condition(key, State.UNKNOWN)
         if not update.state.is_paused and not service.is_rolled_back:
             return Condition(key, State.HEALTHY, f"Service {service.name} was updated successfully")
-        if stack is not None and _is_reported_with_stack(update.started_at_ns, stack):
+        if stack is not None and _is_reported_with_stack(service, update.started_at_ns, stack):
             return Condition(key, State.UNKNOWN)
         outcome = "is paused" if update.state.is_paused else "was rolled back"
         ended = "was aborted by a user" if service.is_aborted_by_user else "failed"
@@ -263,12 +271,14 @@ def _is_monitored(stack: Stack | None, service: Service | None = None) -> bool:
     return not (service.is_removing or service.is_stopped) and service.one_off is None
 
 
-def _is_reported_with_stack(started_at_ns: int, stack: Stack) -> bool:
+def _is_reported_with_stack(service: Service, started_at_ns: int, stack: Stack) -> bool:
     """Return whether a service's failed update is part of, or superseded by, a stack's release."""
     release = stack.update
     if release is None:
         return False
-    if release.state.is_active or started_at_ns < release.started_at_ns:
+    is_pending = release.state.is_active and service.name in release.list_names()
+    is_restored = service.is_rolled_back and service.revision <= stack.revision
+    if is_pending or is_restored or started_at_ns < release.started_at_ns:
         return True
     return has_failed(release) and started_at_ns <= (release.finished_at_ns or started_at_ns)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from skep.domain.members import is_numbered
 from skep.domain.rows.objects import Service
 from skep.domain.rows.operations import ClaimResource
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.releases import list_active
 from skep.domain.spec.service import PortMode, RestartCondition, ServiceMode
 from skep.domain.storage import (
     StorageKind,
@@ -72,10 +72,10 @@ def _find_in_spec(snapshot: Snapshot) -> Text:
 
 
 def _find_in_status(view: View, snapshot: Snapshot) -> str:
-    service, stack = snapshot.service, view.get(Stack, snapshot.service.stack_id or "")
+    service = snapshot.service
     if service.update and (service.update.state.is_active or service.update.state.is_paused):
         return "its update has not finished"
-    if stack is not None and stack.update is not None and stack.update.state.is_active:
+    if list_active(view.releases_of(service.stack_id or "")):
         return "its stack is being deployed"
     if service.holds or service.queued_at_ns is not None or not has_replicas(service):
         return "it is being stopped or started"

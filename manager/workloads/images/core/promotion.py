@@ -17,6 +17,7 @@ from skep.domain.rows.images import Image, image_id, map_images
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
+from skep.domain.rows.releases import list_active
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import User
@@ -120,7 +121,7 @@ def _current_spec(view: View, stack: Stack | None, name: str) -> StackSpec:
         raise CallError(
             Code.NOT_FOUND, f"stack {name!r} not found; to create it, pass its stack file with -c"
         )
-    if stack.update is not None and stack.update.state.is_active:
+    if list_active(view.releases_of(stack.id)):
         raise failed_precondition(
             f"stack {name!r} is being updated; wait for the update: skep service wait -p {name}"
         )

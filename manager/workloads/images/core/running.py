@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping
 from skep.domain.base import replace
 from skep.domain.releases import step_jobs
 from skep.domain.rows.images import Image, image_users, map_images, named_images
-from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.imagename import parse_builtin_image, parse_image
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, with_digest_of
@@ -27,7 +28,7 @@ def keep_images(view: View, spec: StackSpec) -> StackSpec:
     """
     stack = view.named(Stack, spec.name)
     running = {} if stack is None else running_specs(view, stack)
-    if stack is not None and (name := _find_unfinished(view, stack, running)):
+    if stack is not None and (name := _find_unfinished(view, stack)):
         raise failed_precondition(
             f"cannot keep the images: the rollout of a new image for service {name!r} has not "
             f"completed; wait for it ('skep service wait -p {stack.name}'), roll it back ('skep "
@@ -62,24 +63,16 @@ def running_specs(view: View, stack: Stack) -> dict[str, ServiceSpec]:
     return {name: spec for name, spec in specs.items() if spec.task.engine == DOCKER}
 
 
-def _find_unfinished(view: View, stack: Stack, running: Mapping[str, ServiceSpec]) -> str:
+def _find_unfinished(view: View, stack: Stack) -> str:
     """Return the name of a service that is between two images, or "" if there is none."""
-    update = stack.update
-    before: list[ServiceSpec] = []
-    if update is not None and update.state.is_on_trial and update.services:
-        current = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-        if update.partial is not None or (current is not None and current.restores):
-            return ""  # A rollback has already decided which images run.
-        base = view.get(StackRevision, stack_revision_id(stack.id, update.base_revision or 0))
-        running = {spec.name: spec for spec in stack.spec.services}
-        before += () if base is None else base.spec.services
-    else:
-        for service in filter(None, (view.named(Service, name) for name in running)):
-            if service.update is not None and service.update.state.is_on_trial:
-                row = view.get(Revision, revision_id(service.id, service.update.base_revision))
-                before += () if row is None else (row.spec,)
-    changed = (old.name for old in before if _image(old) != _image(running.get(old.name, old)))
-    return next(changed, "")
+    for release in view.releases_of(stack.id):
+        # A rollback has already decided which images run.
+        is_decided = release.kind is ReleaseKind.ROLLBACK or release.status.partial is not None
+        for change in release.changes if release.is_open and not is_decided else ():
+            before, after = change.before, change.after
+            if change.revision and before and after and _image(before) != _image(after):
+                return change.name
+    return ""
 
 
 def _find_abandoned_job(

@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 
 from skep.domain.base import replace
 from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import list_active
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import StackSpec
 from skep.manager.database.rpc.errors import failed_precondition
@@ -53,12 +54,11 @@ def continue_teardown(tx: Transaction, stack: Stack) -> None:
         prune_networks(tx, stack, StackSpec(name=stack.name))
 
 
-def check_not_updating(stack: Stack, names: Collection[str]) -> None:
+def check_not_updating(tx: Transaction, stack: Stack, names: Collection[str]) -> None:
     """Raise CallError if a release in progress changes these services, or waits for them."""
-    if stack.update is None or not stack.update.state.is_active:
-        return
-    involved = stack.update.list_names()
-    waiting = {change.name for change in stack.update.services if change.is_waiting}
+    updates = list_active(tx.releases_of(stack.id))
+    involved = {name for update in updates for name in update.list_names()}
+    waiting = {change.name for item in updates for change in item.services if change.is_waiting}
     involved |= {item.on for item in stack.spec.dependencies if item.service in waiting}
     for name in sorted(involved.intersection(names)):
         raise failed_precondition(

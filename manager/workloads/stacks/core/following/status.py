@@ -147,7 +147,9 @@ def find_outcome(view: View, source: GitSource) -> RevisionOutcome | None:
     for later in (item for item in history if item.number > number):
         if any(undone < number for undone in later.undoes):
             return RevisionOutcome.PARTIALLY_ROLLED_BACK
-    return _find_undecided(view, stack, number) or outcome
+    earlier = {item.outcome for item in history if item.number < number}
+    undecided = (item for item in OPEN_OUTCOMES if item in earlier)
+    return _find_undecided(view, stack, number) or next(undecided, outcome)
 
 
 def _find_undecided(view: View, stack: Stack, number: int) -> RevisionOutcome | None:
