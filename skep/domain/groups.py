@@ -1,8 +1,8 @@
 """Groups of services that share network, PID or IPC namespaces.
 
-A *dependent* joins a namespace of its *owner* with `service:NAME`, as in Compose. A *group*
-consists of the services that are connected in this way. The tasks of one slot form an *instance* of
-the group, which runs on one node.
+A *dependent* joins namespaces of one *owner* with `service:NAME`, as in Compose. A *group* is a
+tree of services that are connected in this way. The tasks of one slot form an *instance* of the
+group, which runs on one node.
 """
 
 from __future__ import annotations
@@ -41,8 +41,13 @@ def _parse_owners(*modes: str) -> tuple[str, ...]:
 
 
 def owners_of(spec: ServiceSpec) -> tuple[str, ...]:
-    """Return the services whose namespaces a service joins."""
+    """Return the services whose namespaces a service joins. A valid spec has at most one."""
     return namespace_owners(spec.task.run.container)
+
+
+def owner_of(spec: ServiceSpec) -> str:
+    """Return the service to whose tasks a service's tasks are bound, or ""."""
+    return next(iter(owners_of(spec)), "")
 
 
 def can_share_ipc(spec: ServiceSpec) -> bool:
@@ -60,14 +65,12 @@ def network_owner_of(spec: ServiceSpec) -> str:
 class Group:
     """The services of a group, by name."""
 
-    owners: Mapping[str, tuple[str, ...]]
-    """For each member, the members to whose tasks its tasks are bound. Owners precede their
-    dependents, so the root is first.
-    """
+    owners: Mapping[str, str]
+    """Each member's owner, or "" for the root. Owners precede their dependents."""
 
     @property
     def root(self) -> str:
-        """The only member without owners. Its task chooses the node of an instance."""
+        """The only member without an owner. Its task chooses the node of an instance."""
         return next(iter(self.owners))
 
     @property
@@ -77,41 +80,32 @@ class Group:
 
     def find_owners(self, name: str) -> tuple[str, ...]:
         """Return the members that a member is bound to, directly or not."""
-        owners = list(self.owners[name])
-        for owner in owners:
-            owners += [other for other in self.owners[owner] if other not in owners]
-        return tuple(owners)
+        owner = self.owners[name]
+        return (owner, *self.find_owners(owner)) if owner else ()
 
     def dependents_of(self, name: str) -> tuple[str, ...]:
         """Return the members that are bound directly to a member."""
-        return tuple(member for member, owners in self.owners.items() if name in owners)
+        return tuple(member for member, owner in self.owners.items() if owner == name)
 
 
 def build_group(specs: Iterable[ServiceSpec]) -> Group:
     """Return the group that a non-empty, connected set of services forms.
 
-    If several members join no namespace, the first by name is the root, and the others are bound to
-    it. Owners that are not among `specs` are ignored, and so is the reference that closes a cycle.
+    An owner that is not among `specs` is ignored, and so is the reference that closes a cycle.
     Validation rejects both, but they can exist briefly while a stack is being updated.
     """
-    return _order_members(frozenset([(spec.name, owners_of(spec)) for spec in specs]))
+    return _order_members(frozenset([(spec.name, owner_of(spec)) for spec in specs]))
 
 
 @functools.lru_cache(maxsize=_CACHE_SIZE)
-def _order_members(members: frozenset[tuple[str, tuple[str, ...]]]) -> Group:
+def _order_members(members: frozenset[tuple[str, str]]) -> Group:
     declared = dict(members)
-    ordered: dict[str, tuple[str, ...]] = {}
+    ordered: dict[str, str] = {}
     waiting = sorted(declared)
     while waiting:
-        unblocked = (
-            name
-            for name in waiting
-            if all(owner in ordered or owner not in declared for owner in declared[name])
-        )
-        name = next(unblocked, waiting[0])
+        name = next((name for name in waiting if declared[name] not in waiting), waiting[0])
         waiting.remove(name)
-        owners = tuple(owner for owner in declared[name] if owner in ordered)
-        ordered[name] = owners or tuple(ordered)[:1]
+        ordered[name] = declared[name] if declared[name] in ordered else ""
     return Group(ordered)
 
 
@@ -120,10 +114,9 @@ def find_groups(specs: Iterable[ServiceSpec]) -> list[Group]:
     by_name = {spec.name: spec for spec in specs}
     neighbors: dict[str, list[str]] = {}
     for name, spec in by_name.items():
-        for owner in owners_of(spec):
-            if owner in by_name and owner != name:
-                neighbors.setdefault(name, []).append(owner)
-                neighbors.setdefault(owner, []).append(name)
+        if (owner := owner_of(spec)) in by_name and owner != name:
+            neighbors.setdefault(name, []).append(owner)
+            neighbors.setdefault(owner, []).append(name)
     groups = []
     while neighbors:
         members = [next(iter(neighbors))]

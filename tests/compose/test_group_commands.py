@@ -40,6 +40,8 @@ def test_deployer_manages_a_group(cluster: Cluster) -> None:
     assert "restart" in project.skep("plan", codes=(8,))
     skep("up")
     assert "second" in skep("exec", "app.2", *FETCH)
+    project.write({"compose.yaml": (STACK % ("third", "")).partition("    network_mode")[0]})
+    assert "deploy the two changes separately" in project.run("up").stdout
     assert "pairs_app" in skep("stop", "owner")
     skep("start", "owner")
     skep("restart")

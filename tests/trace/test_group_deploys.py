@@ -16,7 +16,6 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
-    DisruptionBudget,
     Placement,
     Port,
     ServiceMode,
@@ -28,16 +27,16 @@ from skep.domain.spec.service import (
 from skep.domain.updates import KERNEL
 from skep.errors import CallError
 from skep.manager.api.control.core import lifecycle
-from skep.manager.api.control.core.services import remove_service
+from skep.manager.api.control.core.services import remove_service, update_service
 from skep.manager.api.dockerapi.core.container_objects import container_object
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support.group_stacks import ADMIN, app, counts, deploy, member, vpn
 from tests.trace.support.stacks import CRASHING, DATA, run, shop, stack_update, version_of
 from tests.trace.support.stage import Stage
 from tests.trace.support.users import ANNA, FAILED_S, call, operate
+from tests.unit.manager.api.control.deployers import update_request
 
 STOP_FIRST = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
 HTTP = (Port(target=80, published=80),)
@@ -138,118 +137,95 @@ def test_owner_with_storage_is_renamed(stage: Stage) -> None:
 @pytest.mark.parametrize(
     "changes", [{"mounts": (DATA,)}, {"replicas": 3}, {"replicas": 3, "update": STOP_FIRST}]
 )
-def test_service_joins_an_owner_that_is_being_updated(
+def test_new_owner_is_fixed_while_a_service_waits_to_join_it(
     stage: Stage, owner: str, changes: dict[str, Any]
 ) -> None:
     count = changes.get("replicas", 1)
     gateway = other("gw", replicas=count)
-    release(stage, stack(gateway, vpn(replicas=count), app(owner=owner, **changes)))
+    release(stage, stack(gateway, app(owner=owner, **changes)))
+    deploy(stage, stack(gateway, vpn(replicas=count), app(2, **changes)))
+    run(stage, 4, stalled=("shop_vpn",))
     release(stage, stack(gateway, vpn(2, replicas=count), app(2, **changes)))
     assert serving(stage) == {"gw": 1, "vpn": 2, "app": 2}
 
 
-def start_join(stage: Stage, order: UpdateOrder, down: str = "", **changes: Any) -> None:
-    """Start to move app into vpn, which is also updated, after the task `down` has failed."""
-    changes = {"replicas": 2, "update": UpdatePolicy(order=order), **changes}
-    release(stage, stack(vpn(**changes), app(owner="", **changes)))
-    if down:
-        stage.fail(down)
-    deploy(stage, stack(vpn(2, **changes), app(2, **changes)))
+REGROUPINGS = pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (stack(vpn(), app(owner="")), stack(vpn(2), app())),
+        (stack(vpn(), app()), stack(vpn(2), app(owner=""))),
+        (stack(vpn(), app()), stack(other("vpn", 1, "app"), app(owner=""))),
+        (
+            stack(vpn(), other("gw", 1, "vpn"), app(owner="")),
+            stack(vpn(2), other("gw", 1, "vpn"), app(owner="shop_gw")),
+        ),
+    ],
+    ids=["join", "leave", "swap", "chain"],
+)
 
 
-@pytest.mark.parametrize("slot", [1, 2])
-@pytest.mark.parametrize("order", UpdateOrder)
-@pytest.mark.parametrize("budget", [None, DisruptionBudget(max_unavailable=1)], ids=["", "budget"])
-def test_owner_first_updates_the_slot_in_which_a_joining_service_is_down(
-    stage: Stage, slot: int, order: UpdateOrder, budget: DisruptionBudget | None
+@REGROUPINGS
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_service_cannot_join_or_leave_while_its_owner_changes(
+    stage: Stage, old: StackSpec, new: StackSpec, is_rollback: bool
 ) -> None:
-    start_join(stage, order, f"shop_app.{slot}", disruption_budget=budget)
-    run(stage, 60)
-    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
-    assert serving(stage) == {"vpn": 2, "app": 2}
+    release(stage, old)
+    with pytest.raises(CallError, match=r"group of 'shop_vpn' .* the two changes separately"):
+        deploy(stage, new, rollback=is_rollback)
 
 
-def test_join_continues_if_a_task_fails_in_a_slot_that_the_owner_has_not_reached(
-    stage: Stage,
+@REGROUPINGS
+def test_fix_of_a_stuck_release_may_change_both(
+    stage: Stage, old: StackSpec, new: StackSpec
 ) -> None:
-    start_join(stage, UpdateOrder.STOP_FIRST)
-    while stage.tasks("shop_vpn")[0].is_wanted:
-        stage.work()
-        stage.settle()
-    old = next(task for task in stage.tasks("shop_app") if (task.slot, task.revision) == (2, 1))
-    stage.report(old, TaskState.FAILED, "exit 1")
-    run(stage, 60)
-    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
+    release(stage, old)
+    deploy(stage, stack(vpn(3), *old.services[1:]))
+    run(stage, 4, stalled=("shop_vpn",))
+    release(stage, new)
+    assert serving(stage)["vpn"] != 3
 
 
-@pytest.mark.parametrize("order", UpdateOrder)
-def test_failure_during_a_join_costs_at_most_one_restart_of_the_last_task(
-    stage: Stage, order: UpdateOrder
+@REGROUPINGS
+def test_watch_rolls_back_a_release_that_changed_both(
+    stage: Stage, old: StackSpec, new: StackSpec
 ) -> None:
-    """With stop-first, the last task stops only once its successor and their owner are ready."""
-    start_join(stage, order)
-    stage.settle()
-    stage.work()
-    stage.settle()
-    old = next(task for task in stage.tasks("shop_app") if (task.slot, task.revision) == (2, 1))
-    stage.report(old, TaskState.FAILED, "exit 1")
-    run(stage, 20, stalled=("shop_vpn",))
-    assert [task.slot for task in stage.tasks("shop_app") if is_running(task)] == [1]
-    steps_down = 0
-    while stage.work():
-        stage.settle()
-        steps_down += not any(map(is_running, stage.tasks("shop_app")))
-    # In one step, the old task exits. In the next, the new task starts.
-    assert steps_down == (2 if order is UpdateOrder.STOP_FIRST else 0)
-    run(stage, 60)
-    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
+    release(stage, old)
+    stage.fail("shop_vpn.1")
+    stage.fail("shop_app.1")
+    release(stage, stack(*new.services, other("web"), watch_ns=600 * SECOND_NS))
+    for _ in range(3):
+        stage.fail("shop_web.1")
+        run(stage, 30)
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED, stack_update(stage).message
+    assert set(serving(stage).values()) == {1}
 
 
-def test_owner_is_updated_while_a_dependent_with_data_waits_to_leave(stage: Stage) -> None:
-    release(stage, stack(vpn(), app(mounts=(DATA,))))
-    release(stage, stack(vpn(2), app(owner="", mounts=(DATA,)), needs="app>vpn"))
-    assert serving(stage) == {"vpn": 2, "app": 1}
+def test_service_joins_only_after_the_update_of_its_owner(stage: Stage) -> None:
+    release(stage, stack(vpn(), app(owner="")))
+    call(stage, update_service, update_request(vpn(2)))
+    with pytest.raises(CallError, match="'shop_app' cannot join the group of 'shop_vpn'"):
+        call(stage, update_service, update_request(app()))
+    run(stage)
+    call(stage, update_service, update_request(app()))
+    run(stage)
+    assert stage.task("shop_app.1").owner_task_ids == (stage.task("shop_vpn.1").id,)
 
 
-def test_rollout_does_not_wait_for_a_service_that_waits_for_it(stage: Stage) -> None:
-    release(stage, stack(vpn(), app(), other("log")))
-    release(stage, stack(vpn(2), app(owner=""), other("log", 2, "app"), needs="app>vpn"))
+def test_stored_service_with_two_owners_runs_until_it_is_fixed(stage: Stage) -> None:
+    def add_second_owner(tx: Transaction) -> None:
+        root, second, task = (stage.task(f"shop_{name}.1") for name in ("vpn", "watch", "app"))
+        tx.update(replace(stage.service("shop_app"), spec=app(pid="service:shop_watch")))
+        tx.update(replace(second, owner_task_ids=(root.id,)))
+        tx.update(replace(task, owner_task_ids=(root.id, second.id)))
 
-
-def test_second_owner_joins_a_root_that_is_being_updated(stage: Stage) -> None:
-    release(stage, stack(other("db"), vpn(update=STOP_FIRST)))
-    specs = other("db", 2), vpn(2, update=STOP_FIRST), app(pid="service:shop_db")
-    release(stage, stack(*specs))
-
-
-def test_owner_and_dependent_swap_roles(stage: Stage) -> None:
-    release(stage, stack(vpn(), app()))
-    release(stage, stack(other("vpn", 2, "app"), app(2, owner="")))
-    assert serving(stage) == {"vpn": 2, "app": 2}
-
-
-def chain(names: str, version: int = 1, **changes: Any) -> StackSpec:
-    """Return a stack in which each of the one-letter `names` joins the one before it."""
-    owners = zip(names, ("", *names), strict=False)
-    return stack(*(other(name, version, owner, **changes) for name, owner in owners))
-
-
-@pytest.mark.parametrize("names", ["ba", "cba", "cab"])
-def test_chain_is_reordered_without_waiting_for_a_deadline(stage: Stage, names: str) -> None:
-    release(stage, chain("abc", replicas=2))
-    deploy(stage, chain(names, 2, replicas=2), prune=True)
-    run(stage, 60)
-    assert (stack_update(stage).state, serving(stage)) == (
-        UpdateState.COMPLETED,
-        dict.fromkeys(names, 2),
-    )
-
-
-def test_reversal_of_a_chain_is_rolled_back(stage: Stage) -> None:
-    release(stage, chain("abc"))
-    failing = stack(other("c", 2), other("b", 2, "c"), other("a", CRASHING, "b"))
-    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
-    assert serving(stage) == dict.fromkeys("abc", 1)
+    at = Placement(constraints=("node.id==n1",))
+    owners = vpn(placement=at), other("watch", placement=at)
+    release(stage, stack(*owners, app()))
+    stage.store.commit(add_second_owner)
+    run(stage)
+    assert len(serving(stage)) == stage.store.tables.count(Task) == 3
+    release(stage, stack(*owners, app(2)))
+    assert serving(stage)["app"] == 2
 
 
 @pytest.mark.parametrize(("owner", "changes"), [("", {"mounts": (DATA,)}), ("shop_gw", {})])
@@ -279,12 +255,6 @@ def test_slot_that_a_new_owner_lacks_runs_until_it_is_replaced(stage: Stage) -> 
         run(stage, 20, stalled)
         assert [task.slot for task in stage.tasks("shop_app") if task.is_available] == slots
     assert stack_update(stage).state is UpdateState.COMPLETED
-
-
-def test_new_member_skips_an_owner_s_task_from_before_a_reversal(stage: Stage) -> None:
-    release(stage, chain("ab"))
-    release(stage, stack(other("b"), other("a", 1, "b"), other("c", 1, "a", mounts=(DATA,))))
-    assert len(stage.tasks("shop_c")) == 1
 
 
 def test_new_dependent_creates_its_data_next_to_the_new_version_of_its_owner(stage: Stage) -> None:

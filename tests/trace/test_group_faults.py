@@ -15,7 +15,6 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import FailureAction, Placement, Resources, UpdatePolicy
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
@@ -230,10 +229,9 @@ def test_scale_down_retains_anonymous_volumes_only_in_the_remaining_slot(stage: 
     assert_paired(stage, 1)
 
 
-def test_update_that_does_not_fit_fails_although_the_owners_change(stage: Stage) -> None:
+def test_update_that_does_not_fit_fails_although_the_owner_changes(stage: Stage) -> None:
     policy = UpdatePolicy(healthy_deadline_ns=5 * SECOND_NS)
-    both = ContainerSpec(network_mode="service:vpn", pid="service:watcher")
-    deploy(stage, vpn(), vpn(1, "watcher"), app(container=both, update=policy))
+    deploy(stage, vpn(), vpn(1, "watcher"), app(owner="watcher", update=policy))
     stage.fail("app.1")
     huge = app(2, update=policy, reservations=Resources(memory_bytes=32 * GIB))
     stage.deploy(shop(vpn(), vpn(1, "watcher"), huge))

@@ -10,7 +10,6 @@ from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import Placement, Resources, ServiceMode
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
 from skep.manager.orchestration.orchestrator.core.slots import is_running
@@ -76,14 +75,13 @@ def test_dependent_is_not_restarted_in_an_owner_that_is_being_killed(stage: Stag
     assert_paired(stage, 1)
 
 
-def test_chain_and_second_owner_follow_the_root(stage: Stage) -> None:
-    both = ContainerSpec(network_mode="service:app", pid="service:watcher")
-    members = vpn(replicas=2), app(replicas=2), vpn(1, "watcher", replicas=2)
-    deploy(stage, *members, app(1, "tool", container=both, replicas=2))
-    for name in ("vpn.1", "app.2", "watcher.1"):
+def test_chain_follows_the_root(stage: Stage) -> None:
+    members = vpn(replicas=2), app(replicas=2)
+    deploy(stage, *members, app(1, "tool", "app", replicas=2))
+    for name in ("vpn.1", "app.2"):
         stage.fail(name)
         run(stage, 10)
-        for owner, dependent in ("vpn", "app"), ("app", "tool"), ("watcher", "tool"):
+        for owner, dependent in ("vpn", "app"), ("app", "tool"):
             assert_paired(stage, 2, owner, dependent)
     assert len(stage.tasks("vpn")) == 3
 

@@ -73,6 +73,14 @@ INVALID: dict[str, tuple[Callable[[Stage], object], str]] = {
     "no stack": (lambda s: create(s, member("x", 1, "shop_vpn"), ""), "only within a stack"),
     "missing owner": (lambda s: update(s, app(owner="shop_gone")), "of its stack"),
     "cycle": (lambda s: update(s, vpn(pid="service:shop_app")), "each other's namespaces"),
+    "two owners": (
+        lambda s: create(s, member("x", 1, "shop_vpn", pid="service:shop_app")),
+        "can have only one owner",
+    ),
+    "two owners in a deploy": (
+        lambda s: deploy(s, shop(vpn(), member("shop_db"), app(pid="service:shop_db"))),
+        "can have only one owner",
+    ),
     "host network": (lambda s: update(s, vpn(network_mode="host")), "the host's namespace"),
     "private IPC": (lambda s: update(s, app(ipc="service:shop_vpn")), "set 'ipc: shareable'"),
     "count": (lambda s: create(s, member("x", 1, "shop_vpn", replicas=2)), "run in pairs"),

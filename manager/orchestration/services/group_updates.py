@@ -17,7 +17,7 @@ def find_dependent_obstacle(view: View, service: Service) -> Obstacle | None:
     if group is None:
         return None
     for name in (names := list(group.dependents_of(service.name))):
-        names += (other for other in group.dependents_of(name) if other not in names)
+        names += group.dependents_of(name)
         row = view.named(Service, name)
         if row is None or row.is_stopped:
             continue

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.groups import Group, build_group, owners_of
+from skep.domain.groups import Group, build_group, owner_of
 from skep.domain.rows.objects import Service
 from skep.manager.database.store.core.tables import View
 
@@ -15,8 +15,7 @@ def group_of(view: View, service: Service) -> Group | None:
     members = [service]
     names = {service.name}
     for member in members:
-        owners = [view.named(Service, name) for name in owners_of(member.spec)]
-        for other in (*owners, *view.dependents_of(member.name)):
+        for other in (view.named(Service, owner_of(member.spec)), *view.dependents_of(member.name)):
             if other and other.name not in names and other.stack_id == service.stack_id:
                 names.add(other.name)
                 members.append(other)

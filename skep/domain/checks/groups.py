@@ -16,6 +16,7 @@ from skep.domain.groups import (
     can_share_ipc,
     find_groups,
     owner_in,
+    owner_of,
     owners_of,
 )
 from skep.domain.options.constraints import parse_constraint
@@ -64,7 +65,7 @@ def check_dependent(spec: ServiceSpec, field: str) -> None:
         raise invalid_field(
             f"{field}.task.run.pre_start",
             "a step that runs once per release is a job, and jobs cannot join the namespaces of "
-            f"{owners_of(spec)[0]!r}; set 'per_replica: true'",
+            f"{owner_of(spec)!r}; set 'per_replica: true'",
         )
 
 
@@ -142,6 +143,17 @@ def find_count_problems(specs: Sequence[ServiceSpec]) -> Iterator[GroupProblem]:
                 yield GroupProblem(spec.name, "replicas", message)
 
 
+def describe_several_owners(spec: ServiceSpec) -> str:
+    """Return the error and its remedy if a service has more than one owner, or else ""."""
+    if len(owners := owners_of(spec)) < 2:
+        return ""
+    return (
+        f"{spec.name!r} joins namespaces of both {owners[0]!r} and {owners[1]!r}, but can have "
+        "only one owner; name the same service in 'network_mode', 'pid' and 'ipc', and have that "
+        "service join the other"
+    )
+
+
 def _first_key(spec: ServiceSpec) -> str:
     container = spec.task.run.container
     keys = (key for key in NAMESPACE_KEYS if owner_in(getattr(container, key)))
@@ -151,6 +163,8 @@ def _first_key(spec: ServiceSpec) -> str:
 def _check_references(
     spec: ServiceSpec, by_name: Mapping[str, ServiceSpec]
 ) -> Iterator[GroupProblem]:
+    if message := describe_several_owners(spec):
+        yield GroupProblem(spec.name, _first_key(spec), message)
     for key in NAMESPACE_KEYS:
         name = owner_in(getattr(spec.task.run.container, key))
         if name and (message := _describe_unusable(spec, key, name, by_name.get(name))):
@@ -184,11 +198,8 @@ def _check_members(group: Group, members: Sequence[ServiceSpec]) -> Iterator[Gro
     for spec in members:
         other = members[1].name if spec is root else root.name
         shares = f"{spec.name!r} shares namespaces with {other!r}"
-        if unordered := {*owners_of(spec)} & {*group.members} - {
-            *group.owners[spec.name],
-            spec.name,
-        }:
-            message = f"{spec.name!r} and {min(unordered)!r} join each other's namespaces"
+        if (owner := owner_of(spec)) in group.owners and not group.owners[spec.name]:
+            message = f"{spec.name!r} and {owner!r} join each other's namespaces"
             yield GroupProblem(spec.name, _first_key(spec), f"{message}; remove one of the keys")
         for field, problem in _list_unsupported(spec):
             yield GroupProblem(spec.name, field, f"{shares}, so {problem}")
@@ -273,8 +284,8 @@ def _check_order(
     bindings = [
         Dependency(service=name, on=owner)
         for group in groups
-        for name, owners in group.owners.items()
-        for owner in owners
+        for name, owner in group.owners.items()
+        if owner
     ]
     graph = DependencyGraph((*order, *bindings))
     awaiting = {dependency.service for dependency in order}

@@ -632,8 +632,8 @@ class Task(Object, frozen=True, kw_only=True):
     stop_check: StopCheckRequest | None = None
     """Set while a voluntary stop of the task waits for its safe-to-stop check."""
     owner_task_ids: tuple[TaskId, ...] = ()
-    """For a dependent, the task of each of its owners, which never changes; see
-    `skep.domain.groups`. The task runs on their node or not at all.
+    """For a dependent, the task of its owner, which never changes; see `skep.domain.groups`. The
+    task runs on that task's node or not at all. Only tasks from 0.4.0 can have several.
     """
     instance: InstanceStatus | None = None
     """For an owner, the state of its dependents. `status` describes only the task itself."""

@@ -13,7 +13,6 @@ from skep.manager.orchestration.orchestrator import actor
 from skep.manager.orchestration.orchestrator.core import (
     availability,
     disruptions,
-    member_order,
     progress,
     reconcile,
     rollout,
@@ -115,7 +114,7 @@ BUDGETS = {
         _skip_check_in_rollback, SCRIPTED["unsafe rollback"], range(2), UNSAFE
     ),
     "an update replaces the leader last": Ablation(
-        _returning(member_order, "_find_deferred_leader", None),
+        _returning(rollout, "find_deferred_leader", None),
         SCRIPTED["update"],
         range(4),
         ("leaders",),

@@ -33,8 +33,9 @@ GROUP_CHANGES = {
         stack_updates, "list_displaced", lambda *_: [], KEPT
     ),
     "members scale together": _ablate(groups, "scale_partners", lambda *_: [], UNPAIRED),
-    "every write leaves groups valid": _ablate(
-        groups, "check_groups", lambda *_: None, f"the owner's removal {ACCEPTED}"
+    "every write leaves groups valid": _ablate(groups, "check_groups", lambda *_: None, ACCEPTED),
+    "no service leaves an owner that changes": _ablate(
+        groups, "_check_membership", lambda *_: None, f"an owner that changes {ACCEPTED}"
     ),
     "members have each other's restrictions": _ablate(
         Owners, "list_partners", lambda *_: [], f"a deployer's edit {ACCEPTED}"

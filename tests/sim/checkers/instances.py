@@ -68,8 +68,6 @@ class InstanceChecker:
         members = [row for name in group.members if (row := tables.named(Service, name))]
         if old.id in self._given_up or _is_unavoidable(tables, old, members, slot):
             return
-        if not old.owner_task_ids and group.owners[service.name] and not owners_of(service.spec):
-            return  # A second owner joins the root's instance at once, without an update.
         context = f"instance of {old.name} stops serving ({old.id} of revision {old.revision})"
         prepared = [t for t in slot if t.is_wanted and t.status.state is TaskState.READY]
         is_in_place = any(t.start_at_ns == REPLACE_IN_PLACE_NS for t in prepared)

@@ -45,6 +45,10 @@ async def group_changes(world: World) -> None:
         if (old := _get_tables(cluster).named(Service, "shop_app")) and not old.is_removing:
             world.problem(f"violation: shop_app {KEPT}")
         await wait_for_update(world, cluster)
+        stack = _build_stack("r3", "shop_web")
+        services = (*stack.services[:-1], _build_service("shop_web", ContainerSpec()))
+        leave = client.stacks.deploy(replace(stack, services=services))
+        await _expect_error(world, "leaving an owner that changes", leave)
         await client.services.scale("shop_vpn", 2)
         web = (await client.services.get("shop_web")).service
         if web.spec.replicas != 2:

@@ -50,7 +50,7 @@ SHAPES: tuple[dict[str, dict[str, str]], ...] = (
     {"vpn": {}, "app": {"network": "vpn"}},
     {"vpn": {}, "app": {"network": "vpn"}, "logs": {"ipc": "vpn"}},
     {"vpn": {}, "app": {"network": "vpn"}, "logs": {"pid": "app"}},
-    {"vpn": {}, "watcher": {}, "app": {"network": "vpn", "pid": "watcher"}},
+    {"vpn": {}, "watcher": {"network": "vpn"}, "app": {"network": "watcher", "pid": "watcher"}},
     {"vpn": {}, "app": {}},
 )
 MEMBERS = ("vpn", "app", "logs", "watcher")
@@ -161,7 +161,7 @@ class GroupOperator:
                 if self._mounts:
                     await wait_for_operations(self._cluster, storms.CONVERGED_WITHIN_S)
                     await self._activate()
-                    self._specs = self._list_placeable()
+                self._specs = self._list_placeable()
                 self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
                 await self.deploy()
                 await self._wait_for_deploy()

@@ -15,14 +15,8 @@ def service(name: str, network_mode: str = "", pid: str = "", ipc: str = "") -> 
 def test_owners_precede_their_dependents() -> None:
     specs = [service("a", "service:b"), service("b", "service:c", ipc="service:c"), service("c")]
     (group,) = find_groups([*specs, service("d", "host")])
-    assert list(group.owners.items()) == [("c", ()), ("b", ("c",)), ("a", ("b",))]
+    assert list(group.owners.items()) == [("c", ""), ("b", "c"), ("a", "b")]
     assert (group.root, group.dependents_of("b")) == ("c", ("a",))
-
-
-def test_a_second_independent_owner_is_bound_to_the_root() -> None:
-    specs = [service("vpn"), service("debug", "service:vpn", pid="service:app"), service("app")]
-    (group,) = find_groups(specs)
-    assert group.owners == {"app": (), "vpn": ("app",), "debug": ("vpn", "app")}
 
 
 def test_unconnected_services_form_separate_groups() -> None:
@@ -32,4 +26,4 @@ def test_unconnected_services_form_separate_groups() -> None:
 
 def test_a_cycle_still_has_one_root() -> None:
     group = build_group([service("a", "service:b"), service("b", "service:a")])
-    assert group.owners == {"a": (), "b": ("a",)}
+    assert group.owners == {"a": "", "b": "a"}

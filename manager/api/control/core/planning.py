@@ -236,13 +236,11 @@ def _with_followers(
     """Add the restarts of the dependents whose owners get new tasks."""
     replacing = (PlannedChange.REPLACE, PlannedChange.RESTART)
     for group in find_groups(stack.services):
-        for name, owners in group.owners.items():
-            causes = [planned[n] for n in owners if n in planned and planned[n].change in replacing]
-            own = planned.get(name) or _unchanged(tx, name)
-            if causes and own.old:
+        for name, owner in group.owners.items():
+            cause, own = planned.get(owner), planned.get(name) or _unchanged(tx, name)
+            if cause and cause.change in replacing and own.old:
                 change = own.change if own.change in replacing else PlannedChange.RESTART
-                is_interrupted = any(cause.is_interrupted for cause in causes)
-                planned[name] = replace(own, change=change, is_interrupted=is_interrupted)
+                planned[name] = replace(own, change=change, is_interrupted=cause.is_interrupted)
     return planned
 
 

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from skep.domain.affinity import has_affinity
 from skep.domain.base import NodeId, ServiceId
-from skep.domain.groups import owners_of
+from skep.domain.groups import owner_of
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
 from skep.domain.rows.git import GitSource, StackKeys
@@ -232,9 +232,8 @@ class Tables:
             self._names[key] = row.id
             if stack_id := find_affinity_stack(row):
                 self._with_affinity.setdefault(stack_id, {})[row.id] = row
-            if type(row) is Service:
-                for owner in owners_of(row.spec):
-                    self._dependents.setdefault(owner, {})[row.id] = row
+            if type(row) is Service and (owner := owner_of(row.spec)):
+                self._dependents.setdefault(owner, {})[row.id] = row
         elif type(row) is Task:
             self._by_service.setdefault(row.service_id, {})[row.id] = row
             if row.is_extra:
@@ -255,9 +254,8 @@ class Tables:
                 del self._names[key]
             if stack_id := find_affinity_stack(row):
                 _drop(self._with_affinity, stack_id, row.id)
-            if type(row) is Service:
-                for owner in owners_of(row.spec):
-                    _drop(self._dependents, owner, row.id)
+            if type(row) is Service and (owner := owner_of(row.spec)):
+                _drop(self._dependents, owner, row.id)
         elif type(row) is Task:
             _drop(self._by_service, row.service_id, row.id)
             if row.is_extra:
@@ -286,7 +284,7 @@ class Tables:
         bound = {(owner, id_) for id_, task in tasks.items() for owner in task.owner_task_ids}
         assert {(owner, id_) for owner, rows in self._bound.items() for id_ in rows} == bound
         services = self._objects[Service].values()
-        joined = {(owner, row.id) for row in services for owner in owners_of(row.spec)}
+        joined = {(owner, row.id) for row in services if (owner := owner_of(row.spec))}
         assert {(owner, id_) for owner, rows in self._dependents.items() for id_ in rows} == joined
         declaring = (*self._objects[Service].values(), *self._objects[Stack].values())
         assert self._with_affinity.keys() == set(filter(None, map(find_affinity_stack, declaring)))

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from skep.domain.compatibility import FEATURE_LEVEL
-from skep.domain.groups import owners_of
+from skep.domain.groups import owner_of
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.states import desired_order, order
@@ -102,7 +102,7 @@ class Transaction:
         written = self._by_kind.get(Service, {})
         rows = [row for row in self._base.dependents_of(service_name) if row.id not in written]
         candidates = (written.get(id_) for id_ in self._dependents.get(service_name, ()))
-        return rows + [row for row in candidates if row and service_name in owners_of(row.spec)]
+        return rows + [row for row in candidates if row and owner_of(row.spec) == service_name]
 
     def tasks_bound_to(self, task_id: str) -> list[Task]:
         written = self._by_kind.get(Task, {})
@@ -203,7 +203,7 @@ class Transaction:
         key = None if row is None else name_key(row)
         if key is not None:
             self._names[key] = id_
-            for owner in owners_of(row.spec) if type(row) is Service else ():
+            if type(row) is Service and (owner := owner_of(row.spec)):
                 self._dependents.setdefault(owner, {})[id_] = None
             if (stack_id := find_affinity_stack(row)) and stack_id not in self._with_affinity:
                 self._with_affinity += (stack_id,)

@@ -230,7 +230,7 @@ def _list_partners(view: View, move: VolumeMove) -> list[TaskRequirements]:
     reader, tasks = RequirementsReader(view), dict[TaskId, Task]()
     for service_id in dict.fromkeys(r.task.service_id for r in _list_requirements(view, move)):
         if (rules := reader.find_rules(service_id)) is not None:
-            tasks |= {task.id: task for task in rules.list_partners(service_id, move.target_id)}
+            tasks.update((t.id, t) for t in rules.list_partners(service_id, move.target_id))
     local = (reader.read(task) for task in tasks.values() if task.node_id == move.source_id)
     return [partner for partner in local if partner and not is_pinned(view, partner)]
 

@@ -26,13 +26,13 @@ def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int
 
     Return None if the rollout must wait, whatever its parallelism. A dependent yields to the
     rollout of an owner, which also updates the dependent, and to the paced replacement of lost
-    instances. A service that is joining other owners yields to no rollout, because only its own
-    rollout stops its old tasks.
+    instances. A service that is joining another owner yields to no rollout, because only its own
+    rollout stops its old tasks. The owner may be getting a fix, which would wait for that.
     """
     update = snapshot.service.update
     roots = (item.root for instances in membership.instances.values() for item in instances)
     is_paced = not (update and update.ignores_budget) and any(t.awaits_pacing for t in roots)
-    if not is_paced and snapshot.is_joining_group:
+    if not is_paced and any(map(membership.has_other_owner, snapshot.tasks)):
         return frozenset()
     if is_paced or any(map(_is_updating, membership.upstream)):
         return None
@@ -48,7 +48,7 @@ def _is_updating(service: Service) -> bool:
 def _list_busy(member: Snapshot) -> Iterator[int]:
     status, membership = member.service.update, member.membership
     assert status is not None, member.service.name
-    if membership is not None and membership.owner_names:
+    if membership is not None and membership.owner_name:
         track = split_instances(member, membership)[0]
         member, slots = track.snapshot, track.slots
     else:

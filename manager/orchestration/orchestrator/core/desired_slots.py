@@ -49,7 +49,7 @@ class DesiredSlots:
 
 def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     """Return the slots that a service should have."""
-    if snapshot.membership is not None and snapshot.membership.owner_names:
+    if snapshot.membership is not None and snapshot.membership.owner_name:
         return _paired(snapshot, snapshot.membership, slots)
     is_global = snapshot.spec.mode is ServiceMode.GLOBAL
     return _global(snapshot, slots) if is_global else _replicated(snapshot, slots)
@@ -105,7 +105,7 @@ def _paired(snapshot: Snapshot, membership: Membership, slots: Mapping[int, Slot
         number: slot
         for number, slot in slots.items()
         if number in desired
-        or (is_early and membership.has_other_owners(slot.current))
+        or (is_early and membership.has_other_owner(slot.current))
         # An owner may be keeping the slot for the same reason.
         or number in membership.instances
     }

@@ -65,7 +65,7 @@ def replace_lost(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan) -> Non
     predecessor is still running, or its node was removed.
     """
     old = slot.current
-    if old.pinned_node_id is not None or snapshot.is_bound(old):
+    if old.pinned_node_id is not None or old.owner_task_ids:
         # The task is tied to this node, so wait for the node to recover or its owner to move.
         if old.lost_at_ns is None:
             plan.decide().mark_lost(old, snapshot.now_ns, reason)

@@ -1,4 +1,4 @@
-"""Makes the tasks of a dependent follow those of its owners. Used by `reconcile`.
+"""Makes the tasks of a dependent follow those of its owner. Used by `reconcile`.
 
 Every instance (see `membership`) gets one task of the dependent. Within an instance, the dependent
 is restarted and updated by the usual rules, which see only that instance's tasks. Updates apply to
@@ -33,6 +33,7 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     sort_by_age,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
+from skep.manager.orchestration.scheduler.core.members import list_bound
 
 # How long an owner's exit may be reported after that of its dependents, which stop first.
 OWNER_EXIT_NS = 15 * SECOND_NS
@@ -45,7 +46,7 @@ def stop_dependents(membership: Membership, plan: Plan) -> None:
     for decision in plan.decisions:
         for owner in [task for task in decision.updated.values() if not task.is_wanted]:
             remove = owner.desired_state is DesiredState.REMOVE
-            for task in membership.list_bound(owner):
+            for task in list_bound(membership.view, owner):
                 stopped.add(task.id)
                 decision.stop(task, f"its owner {owner.name} is stopping", remove=remove)
     for decision in plan.decisions if stopped else ():
@@ -89,15 +90,15 @@ def split_instances(snapshot: Snapshot, membership: Membership) -> list[Track]:
 def _build_track(snapshot: Snapshot, membership: Membership, is_primary: bool) -> Track:
     slots, missing = {}, {}
     for number, instance in snapshot.instances.items():
-        bindings = {other.owner_task_ids for other in membership.instances[number]}
+        bindings = {other.owner_id for other in membership.instances[number]}
         tasks = [
             task
             for task in snapshot.tasks_in_slot(number)
             if task.desired_state is not DesiredState.REMOVE
             and (
-                task.owner_task_ids == instance.owner_task_ids
-                # A task from before the service had these owners runs until it is replaced.
-                or (is_primary and task.is_wanted and task.owner_task_ids not in bindings)
+                instance.owner_id in task.owner_task_ids
+                # A task from before the service had this owner runs until it is replaced.
+                or (is_primary and task.is_wanted and bindings.isdisjoint(task.owner_task_ids))
             )
         ]
         if tasks:
@@ -137,7 +138,7 @@ def follow_owners(
 
 
 def list_unreached_slots(snapshot: Snapshot, membership: Membership) -> set[int]:
-    """Return the slots in which an outdated task runs, and that its new owners have yet to join."""
+    """Return the slots in which an outdated task runs, and that its new owner has yet to join."""
     return {
         task.slot
         for task in snapshot.tasks
@@ -152,7 +153,7 @@ def has_given_up(snapshot: Snapshot, task: Task) -> bool:
     A dependent that is merely between two tasks of its owner is about to get a new task.
     """
     membership = snapshot.membership
-    if not is_given_up(task) or membership is None or not membership.owner_names:
+    if not is_given_up(task) or membership is None or not membership.owner_name:
         return is_given_up(task)
     members = (snapshot, *map(snapshot.read_member, membership.upstream))
     return any(_is_exhausted(member, task.slot) for member in members)
@@ -211,9 +212,9 @@ def _wait_for_lost(snapshot: Snapshot, membership: Membership, plan: Plan) -> No
 
 def _list_lost(snapshot: Snapshot, instances: Mapping[int, Sequence[Instance]]) -> Iterator[Task]:
     for number, candidates in instances.items():
-        lost = {instance.owner_task_ids for instance in candidates if instance.is_lost}
+        lost = {instance.owner_id for instance in candidates if instance.is_lost}
         for task in snapshot.tasks_in_slot(number) if lost else ():
-            if task.owner_task_ids in lost and task.is_wanted and not task.is_terminal:
+            if lost.intersection(task.owner_task_ids) and task.is_wanted and not task.is_terminal:
                 yield task
 
 
@@ -235,7 +236,7 @@ def _choose_primary_revisions(
     last = sort_by_age(started)[-1] if started else None
     is_kept = last is not None and (status.state.is_active or last.healthy_at_ns is not None)
     revision = last.revision if last and is_kept else find_stable_revision(snapshot)
-    is_usable = membership.has_current_owners(revision)
+    is_usable = membership.has_current_owner(revision)
     return (revision if is_usable and not _is_updated_with_owner(membership) else target,)
 
 
@@ -251,7 +252,7 @@ def _choose_secondary_revisions(
         # The root may be moving because the primary instance's next task does not fit its node.
         is_due = primary.current.revision == target or _is_updated_with_owner(membership)
         revisions = (target,) if is_due else (*revisions, target)
-    return tuple(filter(membership.has_current_owners, revisions))
+    return tuple(filter(membership.has_current_owner, revisions))
 
 
 def _is_updated_with_owner(membership: Membership) -> bool:
@@ -271,8 +272,8 @@ def _was_started(task: Task) -> bool:
 
 
 def _is_outdated(track: Track, slot: Slot, revisions: Sequence[int]) -> bool:
-    owner_task_ids = track.snapshot.instances[slot.number].owner_task_ids
-    return slot.current.revision not in revisions or slot.current.owner_task_ids != owner_task_ids
+    owner_id = track.snapshot.instances[slot.number].owner_id
+    return slot.current.revision not in revisions or owner_id not in slot.current.owner_task_ids
 
 
 def _replace(snapshot: Snapshot, number: int, slot: Slot | None, revision: int, plan: Plan) -> None:

@@ -1,4 +1,4 @@
-"""The order in which an update replaces the members of a cluster or a group. Used by `rollout`."""
+"""The order in which an update replaces the members of a cluster. Used by `rollout`."""
 
 from __future__ import annotations
 
@@ -13,34 +13,14 @@ from skep.manager.orchestration.orchestrator.core.progress import HELD_BACK, Pha
 from skep.manager.orchestration.orchestrator.core.slots import Slot
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
-_WAITING = (Phase.OUTDATED, Phase.CROWDED, *HELD_BACK)
-_UNFINISHED = (*_WAITING, Phase.IN_FLIGHT)
+_UNFINISHED = (Phase.OUTDATED, Phase.CROWDED, *HELD_BACK, Phase.IN_FLIGHT)
 
 
-def find_deferred_slots(snapshot: Snapshot, updates: Sequence[SlotUpdate]) -> set[int]:
-    """Return the slots that must wait for other slots, whatever the policy's parallelism.
+def find_deferred_leader(snapshot: Snapshot, updates: Sequence[SlotUpdate]) -> int | None:
+    """Return the leader's slot if it must wait for other slots, so that leadership changes once.
 
-    The slots in which a joining dependent is down go first. It can start there only after its
-    owner, and until then, its budget may keep it from joining in any other slot.
-
-    This is decided in every pass, because tasks fail and leadership moves during the update.
+    This is decided in every pass, because leadership moves during the update.
     """
-    waiting = {u.slot.number for u in updates if u.phase in _WAITING and u.slot.is_serving}
-    joining = [member for member in snapshot.dependents.values() if member.is_joining_group]
-    down = {
-        number
-        for member in joining
-        for number in waiting
-        if not any(is_available(member, task) for task in member.tasks_in_slot(number))
-    }
-    if down:
-        return waiting - down
-    leader = _find_deferred_leader(snapshot, updates)
-    return set() if leader is None else {leader}
-
-
-def _find_deferred_leader(snapshot: Snapshot, updates: Sequence[SlotUpdate]) -> int | None:
-    """Return the leader's slot if it must wait for other slots, so that leadership changes once."""
     leader = find_leader(snapshot.tasks)
     if leader is None or not leader.is_wanted or not leader.is_available:
         return None

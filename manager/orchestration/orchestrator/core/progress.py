@@ -205,11 +205,7 @@ def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Sl
         # The owner may be waiting for its own turn, and therefore for another of these slots.
         return SlotUpdate(slot, Phase.PREPARING, recheck_at_ns=deadline_ns)
     phase = Phase.UNPLACED if is_stalled else Phase.IN_FLIGHT
-    # The same is true if the slot's old task failed before the owner's update reached it.
-    is_early = snapshot.is_joining_group and any(
-        owner.desired_state is DesiredState.READY for owner in owners
-    )
-    return SlotUpdate(slot, phase, is_busy=not (is_stalled or is_early), recheck_at_ns=deadline_ns)
+    return SlotUpdate(slot, phase, is_busy=not is_stalled, recheck_at_ns=deadline_ns)
 
 
 def _is_ready_itself(task: Task) -> bool:

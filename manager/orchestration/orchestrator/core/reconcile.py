@@ -147,7 +147,7 @@ def _reconcile_running(snapshot: Snapshot, plan: Plan) -> Plan:
     if (membership := snapshot.membership) is not None:
         if following.stop_ownerless(snapshot, membership, plan):
             return plan
-        if membership.owner_names:
+        if membership.owner_name:
             return _reconcile_dependent(snapshot, membership, plan)
     canary = snapshot.service.canary
     if canary is not None and canary.phase.keeps_stable:

@@ -35,7 +35,7 @@ from skep.manager.orchestration.orchestrator.core.coordination import (
 )
 from skep.manager.orchestration.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
 from skep.manager.orchestration.orchestrator.core.member_order import (
-    find_deferred_slots,
+    find_deferred_leader,
     find_stranded,
     find_unreachable,
 )
@@ -300,11 +300,11 @@ def _update_next_slots(
             # slots frees.
             _update_slot(snapshot, slot, status.policy, plan)
             changed.add(slot.number)
-    deferred = find_deferred_slots(snapshot, updates)
+    deferred = find_deferred_leader(snapshot, updates)
     unreachable = find_unreachable(snapshot, outdated)
     if unreachable:
         plan.recheck(snapshot.now_ns + RECHECK_NS)
-    skipped = {*deferred, *changed, *unreachable, *_find_paced(status, updates)}
+    skipped = {deferred, *changed, *unreachable, *_find_paced(status, updates)}
     remaining = [slot for slot in outdated if slot.number not in skipped]
     on_trial = created if status.is_unproven else 0
     budget = _share_parallelism(snapshot, status, updates, plan, on_trial)
@@ -315,7 +315,7 @@ def _update_next_slots(
         # Slots that the failed update took down are restored regardless of parallelism.
         down = sum(1 for slot in remaining if not slot.is_serving)
         budget = None if budget is None else max(budget, down)
-    held_back = sum(1 for u in updates if u.phase in HELD_BACK and u.slot.number not in deferred)
+    held_back = sum(1 for u in updates if u.phase in HELD_BACK and u.slot.number != deferred)
     chosen = _next_slots(snapshot, status.policy, remaining, budget, held_back - len(handed_over))
     chosen += find_stranded(snapshot, status, remaining)
     for slot in {slot.number: slot for slot in chosen}.values():
@@ -400,11 +400,11 @@ def _hand_over(
     crowded = [update.slot for update in updates if update.phase is Phase.CROWDED]
     for slot in crowded:
         _replace_crowded(snapshot, slot, plan)
-    deferred = find_deferred_slots(snapshot, updates)
-    if deferred:
-        # They may be waiting for another service, whose progress does not trigger a pass.
+    deferred = find_deferred_leader(snapshot, updates)
+    if deferred is not None:
+        # It may be waiting for another service, whose progress does not trigger a pass.
         plan.recheck(snapshot.now_ns + RECHECK_NS)
-    skipped = {*deferred, *_find_paced(status, updates)}
+    skipped = {deferred, *_find_paced(status, updates)}
     due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number not in skipped]
     # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
     blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))

@@ -41,6 +41,7 @@ from skep.manager.orchestration.orchestrator.core.membership import (
 )
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.orchestration.scheduler.core.filters import excludes_successor, incompatibility
+from skep.manager.orchestration.scheduler.core.members import list_bound
 from skep.manager.orchestration.scheduler.core.requirements import (
     CapacityChecker,
     RequirementsReader,
@@ -163,7 +164,7 @@ class Snapshot:
         new, old = self.membership, earlier.membership
         if new is None or old is None:
             return new is old
-        is_joining = bool(new.owner_names) and not self.tasks
+        is_joining = bool(new.owner_name) and not self.tasks
         return is_joining and new.others == old.others and new.instances == old.instances
 
     @property
@@ -179,16 +180,14 @@ class Snapshot:
 
     def list_dependents(self, task: Task) -> list[tuple[Snapshot, Task]]:
         """Return the tasks of `dependents` that are bound to a task, each with its snapshot."""
-        bound = self.membership.list_bound(task) if self.membership and self.dependents else ()
+        bound = (
+            list_bound(self.membership.view, task) if self.membership and self.dependents else ()
+        )
         return [(member, t) for t in bound if (member := self.dependents.get(t.service_id))]
 
     def list_owners(self, task: Task) -> list[Task]:
         """Return the tasks to which a task is bound, directly or not."""
         return [] if self.membership is None else self.membership.list_owners(task)
-
-    def is_bound(self, task: Task) -> bool:
-        """Return whether a task's owners decide where it runs."""
-        return self.membership is not None and self.membership.is_bound(task)
 
     def awaits_owner(self, task: Task) -> bool:
         """Return whether a task has not started because one of its owners is not healthy."""
@@ -196,14 +195,6 @@ class Snapshot:
             owner.status.state is not TaskState.RUNNING or not owner.status.is_healthy
             for owner in self.list_owners(task)
         )
-
-    @property
-    def is_joining_group(self) -> bool:
-        """Whether an update is replacing tasks from before the service got its current owners."""
-        update, membership = self.service.update, self.membership
-        if membership is None or update is None or not update.state.is_active:
-            return False
-        return any(map(membership.has_other_owners, self.tasks))
 
     @property
     def is_held(self) -> bool:
@@ -431,7 +422,7 @@ class Snapshot:
         """
         if self.membership is None:
             return self._find_own_eviction_reason(task)
-        if self.is_bound(task):
+        if task.owner_task_ids:
             return _find_unlisted(task)
         return self._find_own_eviction_reason(task) or self._displaced.get(task.id)
 

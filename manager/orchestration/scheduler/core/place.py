@@ -282,15 +282,15 @@ def _is_slot_independent(requirements: TaskRequirements) -> bool:
 
 
 def _describe_unplaced_owner(requirements: TaskRequirements) -> Problem | None:
-    """Return why a bound task has no node, or None if its owners are about to get one."""
+    """Return why a bound task has no node, or None if its owner is about to get one."""
     if requirements.owner_hold:
         return Problem(text=f"waiting for its owner: {requirements.owner_hold}")
-    for owner in requirements.owners:
-        if owner.node_id is None and owner.status.error:
-            cause = owner.status.cause or Cause(code=ProblemCode.NO_NODE)
-            prefix = "" if owner.owner_task_ids else f"waiting for {owner.name}: "
-            return Problem(cause=cause, text=prefix + owner.status.error)
-    return None
+    owner = requirements.owner
+    if owner is None or owner.node_id is not None or not owner.status.error:
+        return None
+    cause = owner.status.cause or Cause(code=ProblemCode.NO_NODE)
+    prefix = "" if owner.owner_task_ids else f"waiting for {owner.name}: "
+    return Problem(cause=cause, text=prefix + owner.status.error)
 
 
 def _best_pinned(

@@ -114,14 +114,13 @@ class RequirementsReader:
         if requirements is None:
             return None
         if task.owner_task_ids:
-            rows = (self._view.get(Task, owner_id) for owner_id in task.owner_task_ids)
-            owners = tuple(filter(None, rows))
-            if owners and owners[0].node_id is None:
+            owner = self._view.get(Task, task.owner_task_ids[0])
+            if owner is not None and owner.node_id is None:
                 root = self._view.get(Service, find_root_task(self._view, task).service_id)
                 requirements = replace(
                     requirements, owner_hold=root.hold_reason(task.slot) if root else ""
                 )
-            return replace(requirements, owners=owners)
+            return replace(requirements, owner=owner)
         if not requirements.members:
             return requirements
         tasks = (self._build_companion(member, task) for member in requirements.members)
@@ -322,8 +321,8 @@ def is_pinned(view: View, requirements: TaskRequirements | None) -> bool:
     """Return whether a task or its group has node-local data that keeps it on its node."""
     if requirements is None:
         return False
-    if requirements.owners:
-        root = RequirementsReader(view).read(find_root_task(view, requirements.owners[0]))
+    if requirements.owner is not None:
+        root = RequirementsReader(view).read(find_root_task(view, requirements.owner))
         if root is not None and not root.task.owner_task_ids and is_pinned(view, root):
             return True
     return any(has_local_data(view, member) for member in (requirements, *requirements.companions))

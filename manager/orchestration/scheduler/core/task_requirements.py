@@ -111,8 +111,8 @@ class TaskRequirements(Struct, frozen=True):
     """
     companions: tuple[TaskRequirements, ...] = ()
     """The same members in the task's slot, with their storage. The node must suit them all."""
-    owners: tuple[Task, ...] = ()
-    """For a bound task, those of its owners' tasks that still exist."""
+    owner: Task | None = None
+    """For a bound task, its owner's task, if that still exists."""
     owner_hold: str = ""
     """For a bound task, why an operation keeps its root without a node."""
     is_dependent: bool = False

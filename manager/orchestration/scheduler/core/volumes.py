@@ -134,8 +134,8 @@ class VolumeLocations:
         nodes = frozenset(self._loads.keys() & {find_owners_node(requirements)})
         if requirements.volumes or requirements.path_nodes is not None:
             requirements = self._restrict_alone(replace(requirements, group=None))
-        owners = ", ".join(owner.name for owner in requirements.owners)
-        reason = f"it must run with {owners} on {self._names_of(nodes)}"
+        owner = requirements.owner.name if requirements.owner else "its owner"
+        reason = f"it must run with {owner} on {self._names_of(nodes)}"
         allowed = nodes if requirements.nodes is None else nodes & requirements.nodes
         return replace(requirements, nodes=allowed, pins=(reason, *requirements.pins))
 
@@ -484,15 +484,9 @@ class VolumeLocations:
 
 
 def find_owners_node(requirements: TaskRequirements) -> NodeId | None:
-    """Return the node of a bound task's owners, or None unless they all have one and may run."""
-    owners = requirements.owners
-    if len(owners) < len(requirements.task.owner_task_ids):
-        return None
-    node_id = owners[0].node_id
-    for owner in owners:
-        if owner.node_id != node_id or owner.is_terminal or not owner.is_wanted:
-            return None
-    return node_id
+    """Return the node of a bound task's owner, or None unless it has one and may run."""
+    owner = requirements.owner
+    return owner.node_id if owner and owner.is_wanted and not owner.is_terminal else None
 
 
 def _intersect(members: Sequence[TaskRequirements]) -> TaskRequirements:

@@ -6,12 +6,15 @@ from collections.abc import Callable, Container, Mapping, Sequence
 
 from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems
-from skep.domain.groups import find_groups, owners_of
+from skep.domain.groups import find_groups, owner_of, owners_of
+from skep.domain.releases import release_identity
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.modes import scaling_error, with_replicas
 from skep.domain.spec.service import PortMode, ServiceSpec, StackSpec
+from skep.domain.stackstatus import is_automatic_rollback
 from skep.domain.updates import KERNEL
 from skep.errors import invalid_field
 from skep.explain.text import join_names
@@ -54,6 +57,52 @@ def check_groups(tx: Transaction) -> None:
             raise failed_precondition(problem.message)
         _check_autoscaled_writers(tx, tuple(after_specs.values()), before)
         _check_plane(tx, before, after_specs)
+        _check_membership(tx.base, stack, before, after_specs)
+
+
+def _check_membership(
+    view: View, stack: Stack, before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
+) -> None:
+    """Reject a service that joins or leaves a group while one of its owners gets new tasks.
+
+    The two rollouts are not coordinated, so they may interrupt the service or fail. Fixes and
+    automatic rollbacks take that risk. `view` is the state before the change.
+    """
+    kept = before.keys() & after.keys()
+    moving = sorted(name for name in kept if owner_of(before[name]) != owner_of(after[name]))
+    if not moving or (old := view.get(Stack, stack.id)) is None:
+        return
+    if stack.update and stack.update != old.update and is_automatic_rollback(stack.update):
+        return
+
+    def is_changing(name: str) -> bool:
+        if release_identity(before[name]) != release_identity(after[name]):
+            return _is_finished(old.update) and _is_stable(view, name)
+        row = view.named(Service, name)
+        return bool(row and row.update and row.update.state is UpdateState.UPDATING)
+
+    for verb, specs in (("leave", before), ("join", after)):
+        for group in find_groups(specs.values()):
+            for name in (n for n in moving if n in group.owners and _is_stable(view, n)):
+                if owners := [n for n in group.find_owners(name) if n in kept and is_changing(n)]:
+                    raise failed_precondition(
+                        f"{name!r} cannot {verb} the group of {owners[0]!r} while that service is "
+                        "updated; deploy the two changes separately, and let the first finish (to "
+                        "join or leave an IPC namespace, first set 'ipc: shareable' on its owner)"
+                    )
+
+
+def _is_stable(view: View, name: str) -> bool:
+    """Return whether a service needs no fix: its update has finished, and all its tasks serve."""
+    row = view.named(Service, name)
+    if row is None or not _is_finished(row.update):
+        return False
+    tasks = [task for task in view.tasks_of_service(row.id) if task.is_wanted]
+    return bool(tasks) and all(task.is_available for task in tasks)
+
+
+def _is_finished(update: StackUpdate | UpdateStatus | None) -> bool:
+    return update is None or not (update.state.is_active or update.state.is_paused)
 
 
 def _check_plane(

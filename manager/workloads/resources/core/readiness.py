@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from skep.domain.base import replace
-from skep.domain.groups import network_owner_of, owners_of
+from skep.domain.groups import network_owner_of, owner_of
 from skep.domain.listening import describe_ports, is_any_open
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Service, Task
@@ -16,7 +16,6 @@ from skep.domain.tasktext import Text
 from skep.explain.conditions import describe_status
 from skep.explain.instances import describe_wait, is_incomplete
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.services.shared_networks import find_shared_network
 
 
@@ -45,37 +44,28 @@ def readiness_problems(tasks: Iterable[Task], slots_limit: int) -> tuple[Problem
 def owner_problems(
     view: View, service: Service, tasks: Sequence[Task], slots_limit: int
 ) -> tuple[Problem, ...]:
-    """Return the owners that keep slots of a dependent from having a running task."""
-    group = group_of(view, service)
-    if service.is_removing:
+    """Return a problem if its owner keeps slots of a dependent from having a running task."""
+    if service.is_removing or not (name := owner_of(service.spec)):
         return ()
-    for name in owners_of(service.spec):
-        if (owner := view.named(Service, name)) is None or owner.is_removing:
-            text = f"waiting for its owner {name} to be deployed"
-            return (Problem(text=text, is_unready=True),)
-    if group is None:
-        return ()
+    owner = view.named(Service, name)
+    if owner is None or owner.is_removing or owner.stack_id != service.stack_id:
+        return (Problem(text=f"waiting for its owner {name} to be deployed", is_unready=True),)
     served = {task.slot for task in tasks if task.is_done or (task.is_wanted and task.status.is_up)}
-    problems = []
-    for name in group.owners[service.name]:
-        owner = view.named(Service, name)
-        owned = [] if owner is None else list(view.tasks_of_service(owner.id))
-        healthy = {task.slot for task in owned if task.is_wanted and task.status.is_up}
-        slots = {
-            task.slot: f"{service.name}.{task.slot_name}"
-            for task in owned
-            if task.desired_state is not DesiredState.REMOVE
-        }
-        if waiting := sorted(slots.keys() - served - healthy):
-            problems.append(
-                Problem(
-                    cause=Cause(code=ProblemCode.OWNER, details=(("owner", name),)),
-                    slots=tuple(slots[slot] for slot in waiting[:slots_limit]),
-                    text=f"waiting for its owner {name} to become healthy",
-                    is_unready=True,
-                )
-            )
-    return tuple(problems)
+    owned = list(view.tasks_of_service(owner.id))
+    healthy = {task.slot for task in owned if task.is_wanted and task.status.is_up}
+    slots = {
+        task.slot: f"{service.name}.{task.slot_name}"
+        for task in owned
+        if task.desired_state is not DesiredState.REMOVE
+    }
+    waiting = sorted(slots.keys() - served - healthy)
+    problem = Problem(
+        cause=Cause(code=ProblemCode.OWNER, details=(("owner", name),)),
+        slots=tuple(slots[slot] for slot in waiting[:slots_limit]),
+        text=f"waiting for its owner {name} to become healthy",
+        is_unready=True,
+    )
+    return (problem,) if waiting else ()
 
 
 def as_alone(task: Task) -> Task:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 from skep.domain.base import Pairs, ServiceId, TaskId, pairs, replace
 from skep.domain.checks.secret_variables import MISPLACED
-from skep.domain.groups import owners_of
+from skep.domain.groups import owner_of
 from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.messages.oneoffs import (
     ListOneOffsRequest,
@@ -40,7 +40,6 @@ from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.domain.storage import has_writable_storage, normalize_path
 from skep.errors import CallError, Code, invalid_field
-from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import View
@@ -102,7 +101,7 @@ def create_run(
         origin=origin,
         desired_state=DesiredState.READY if request.attach else DesiredState.RUNNING,
     )
-    if is_recorded and owners_of(parent.spec):
+    if is_recorded and owner_of(parent.spec):
         task = _bind(tx, parent, task)
     retained = volumes_of_slot(
         parent, parent.spec, task.slot, volumes_of_service(tx, parent, tx.all(Volume))
@@ -217,25 +216,19 @@ def _bind(view: View, parent: Service, task: Task) -> Task:
     """Return a run's task in an instance of the service's group, preferably in the same slot.
 
     Raises:
-        CallError: No instance has healthy owners.
+        CallError: The owner has no healthy task.
     """
-    instances: dict[tuple[int, str | None], dict[str, Task]] = {}
-    names = owners_of(parent.spec)
-    for owner in filter(None, (view.named(Service, name) for name in names)):
-        tasks = view.tasks_of_service(owner.id) if owner.stack_id == parent.stack_id else ()
-        for other in sorted(tasks, key=lambda other: other.created_at_ns):
-            node = view.get(Node, other.node_id or "")
-            if other.is_wanted and other.status.is_available and node and node.is_responsive:
-                instances.setdefault((other.slot, node.id), {})[owner.name] = other
-    complete = (owners for owners in instances.values() if len(owners) == len(names))
-    for owners in sorted(complete, key=lambda o: (o[names[0]].slot != task.slot, o[names[0]].slot)):
-        first, ids = owners[names[0]], tuple(other.id for other in owners.values())
-        return replace(
-            task, slot=first.slot, pinned_node_id=first.pinned_node_id, owner_task_ids=ids
-        )
+    name = owner_of(parent.spec)
+    owner = view.named(Service, name)
+    tasks = view.tasks_of_service(owner.id) if owner and owner.stack_id == parent.stack_id else ()
+    for other in sorted(tasks, key=lambda t: (t.slot != task.slot, t.slot, -t.created_at_ns)):
+        node = view.get(Node, other.node_id or "")
+        if other.is_wanted and other.status.is_available and node and node.is_responsive:
+            bound = replace(task, owner_task_ids=(other.id,))
+            return replace(bound, slot=other.slot, pinned_node_id=other.pinned_node_id)
     raise failed_precondition(
-        f"a run of {parent.name!r} needs the namespaces of {join_names(names)}, but no task there "
-        f"is healthy; for the reason, run: skep why service/{names[0]}"
+        f"a run of {parent.name!r} needs the namespaces of {name}, but no task there is healthy; "
+        f"for the reason, run: skep why service/{name}"
     )
 
 
