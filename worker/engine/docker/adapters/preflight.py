@@ -18,8 +18,11 @@ from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from skep.domain.base import replace
+from skep.domain.messages.session import Assignment
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.container import FILE_LOG_DRIVERS
 from skep.domain.spec.service import RunSpec
+from skep.domain.storage import has_writable_storage
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.files import ContainerFiles
@@ -49,6 +52,17 @@ class _Trial(NamedTuple):
     container_id: str
     has_started: bool
     """Whether it started nevertheless, because an init process runs its command."""
+
+
+def may_replace_task(assignment: Assignment) -> bool:
+    """Return whether another task may be stopped once this one is reported as prepared.
+
+    A job also waits to be started, but nothing makes way for it unless it takes over storage.
+    """
+    task = assignment.task
+    if task.run and task.origin is None and not has_writable_storage(assignment.spec, (task,)):
+        return False
+    return task.desired_state is DesiredState.READY
 
 
 class PreflightChecker:

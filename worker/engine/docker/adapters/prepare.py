@@ -25,7 +25,6 @@ from skep.domain.node_limits import file_cost_bytes
 from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.rows.devices import DeviceGrant
-from skep.domain.rows.states import DesiredState
 from skep.domain.secret_variables import list_secret_variables, mounted_secrets
 from skep.domain.spec.hooks import Hook, per_replica
 from skep.domain.spec.imagename import parse_image, select_credentials
@@ -39,7 +38,7 @@ from skep.worker.engine.docker.adapters.devices import DeviceScanner
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.populate import Populator
-from skep.worker.engine.docker.adapters.preflight import PreflightChecker
+from skep.worker.engine.docker.adapters.preflight import PreflightChecker, may_replace_task
 from skep.worker.engine.docker.adapters.project import ProjectMounter
 from skep.worker.engine.docker.adapters.router import confine_router
 from skep.worker.engine.docker.adapters.start_check import can_check_start
@@ -288,8 +287,8 @@ class Preparer:
         body = create_body(creation, record)
         if capabilities.creates_bind_sources:
             await self.work.in_thread(check_bind_sources, run.mounts)
-        is_waiting = creation.assignment.task.desired_state is DesiredState.READY
-        if not is_waiting:
+        is_replacement = may_replace_task(creation.assignment)
+        if not is_replacement:
             trial = create_body(creation.in_isolation(), record) if record.owner_task_ids else body
             await self.preflight.check(run, trial, record, capabilities)
         # Creating a container already copies the image's files into empty volumes.
@@ -315,7 +314,7 @@ class Preparer:
             raise translate_error(error, "failed to create container") from error
         record = replace(record, is_start_withheld=True)
         await self.work.in_thread(self.files.write, record)
-        if is_waiting:
+        if is_replacement:
             await self.preflight.prove(creation, record, volumes, may_mount=is_checkable)
         return record
 
