@@ -145,6 +145,12 @@ class HealthTracker:
         """Record the start of a check."""
         self._check_started_at = now
 
+    def first_delay_s(self, now: float) -> float:
+        """Return the delay until the first check, less the time since the process has started."""
+        if self._is_started or now >= self._grace_ends_at:
+            return self.delay_s(now)
+        return min(max(FIRST_CHECK_DELAY_S - (now - self._started_at), 0.0), self.delay_s(now))
+
     def delay_s(self, now: float) -> float:
         """Return the delay until the next check."""
         interval_s = self.check.interval_ns / SECOND_NS

@@ -568,7 +568,9 @@ class TaskMachine:
             self._watch_ports(at)
             return
         self._change_status(replace(status, **process))
-        self._schedule_check(at, Call.PROBE)
+        if (health := self._checks.health) and self._is_checking(Call.PROBE):
+            delay_s = self._checks.limit_delay_s(Call.PROBE, health.first_delay_s(at.now))
+            self._schedule(at, Call.PROBE, delay_s)
         if has_readiness:
             delay_s = 0.0 if self.assignment.spec.can_sleep else FIRST_CHECK_DELAY_S
             self._schedule(at, Call.READY_PROBE, max(0.0, since + delay_s - at.now))

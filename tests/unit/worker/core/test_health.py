@@ -123,3 +123,9 @@ def test_checks_must_fail_for_the_minimum_period_without_interruption() -> None:
 def test_one_long_check_does_not_replace_the_retries() -> None:
     health = HealthTracker(CHECK, 0.0, is_known_healthy=True, min_failing_s=60.0)
     assert health.record_result("timed out", 600.0) is U
+
+
+def test_delay_of_first_check_runs_from_the_start_of_the_process() -> None:
+    health = HealthTracker(CHECK, 0.0, is_known_healthy=False)
+    assert [health.first_delay_s(now) for now in (0.0, 0.05, 0.5, 60.0)] == [0.1, 0.05, 0.0, 30.0]
+    assert HealthTracker(CHECK, 0.0, is_known_healthy=True).first_delay_s(0.5) == 30.0
