@@ -88,7 +88,7 @@ def test_lifecycle_of_published_task_with_health_check() -> None:
         1.02 the test of t1 says: healthy
             t1: starting -> running, healthy
             probe t1 at 2.02
-            save at 1.045
+            save at 1.02
         1.05 time to save
             save t1 running #6
         1.05 saved
@@ -149,7 +149,7 @@ def test_restarted_agent_adopts_running_tasks() -> None:
         """
         100 the agent begins; its engine holds runs running, ended ended, orphan running
             ended: running -> failed, process exited
-            save at 100.025
+            save at 100
             wait runs
             save term 1, ended failed #6, runs running #5
         100 the leader of term 1 opens session s2
@@ -197,7 +197,7 @@ def test_agent_rejects_old_leader_after_leader_change() -> None:
         10 the session is lost
         11 t1 ends with 1
             t1: running -> failed, process exited
-            save at 11.025
+            save at 11
         11.025 time to save
             save t1 failed #6
         11.025 saved

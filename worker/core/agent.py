@@ -8,6 +8,7 @@ before it is on disk. A task is removed only when the leader's assignment set no
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -50,7 +51,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingTask
 
 # Coalesces a burst of changes, such as fifty tasks starting at once, into a few disk writes and
-# frames. The leader's own window is 100 ms.
+# frames. The first status of a burst is not delayed, because a deploy may be waiting for it.
 SAVE_WINDOW_S = 0.025
 # Transient states are saved together with the next state, usually "running". Each batch costs a
 # commit on every manager, at a time when starting containers need the CPU.
@@ -103,6 +104,7 @@ class AgentCore:
         self._saving: Change | None = None
         self._is_save_scheduled = False
         self._is_late_save_scheduled = False
+        self._urgent_save_at = -math.inf
         self._is_checking_leader = False
         self._effects: list[AgentEffect] = []
 
@@ -391,9 +393,13 @@ class AgentCore:
     def _schedule_save(self, at: EventTime) -> None:
         if self._is_save_scheduled or self._saving is not None:
             return
-        if self._changed or self._removed or self._reports.has_urgent_unsaved:
+        if self._changed or self._removed:
             self._is_save_scheduled = True
             self._effects.append(ScheduleSave(at.now + SAVE_WINDOW_S))
+        elif self._reports.has_urgent_unsaved:
+            self._is_save_scheduled = True
+            self._urgent_save_at = max(at.now, self._urgent_save_at + SAVE_WINDOW_S)
+            self._effects.append(ScheduleSave(self._urgent_save_at))
         elif self._reports.has_unsaved and not self._is_late_save_scheduled:
             self._is_late_save_scheduled = True
             self._effects.append(ScheduleSave(at.now + TRANSIENT_WINDOW_S))

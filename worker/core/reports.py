@@ -18,7 +18,7 @@ BATCH_LIMIT = 1000
 # Limits unacknowledged batches, so that a slow leader receives newer statuses instead of more
 # batches.
 IN_FLIGHT_LIMIT = 4
-# Transient states, which no other component waits for.
+# No other component waits for these states.
 TRANSIENT_STATES = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
 
@@ -49,9 +49,9 @@ class Reports:
 
     @property
     def has_urgent_unsaved(self) -> bool:
-        """Whether any unsaved status has a non-transient state."""
-        states = (self._entries[task_id].status.state for task_id in self._unsaved)
-        return any(state not in TRANSIENT_STATES for state in states)
+        """Whether any unsaved status may be awaited, like the start of a process by a dependent."""
+        statuses = (self._entries[task_id].status for task_id in self._unsaved)
+        return any(status.state not in TRANSIENT_STATES or status.pid for status in statuses)
 
     def list_unsaved(self) -> dict[TaskId, TaskStatus | None]:
         """Return the last saved status, if any, of each task that has changed since."""

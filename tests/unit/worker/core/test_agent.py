@@ -35,7 +35,7 @@ from skep.worker.core.events import (
 )
 from skep.worker.core.state import AgentState, Change
 from skep.worker.engine.protocol import ExistingState, Started
-from tests.unit.worker.fakes import assignment
+from tests.unit.worker.fakes import HEALTH, assignment
 from tests.unit.worker.play import AgentDriver, at, existing, with_desired_state
 
 S1, S2 = SessionId("s1"), SessionId("s2")
@@ -349,10 +349,24 @@ def test_intermediate_states_are_saved_lazily() -> None:
         "0 done: start t1, pid 101",
         "    wait t1",
         "    t1: starting -> running, started",
-        "    save at 0.025",
+        "    save at 0",
         "0 time to save",
         "    save t1 running #5",
     ]
+
+
+def test_start_is_saved_at_once_but_the_rest_of_a_burst_is_coalesced() -> None:
+    driver = AgentDriver()
+    driver.begin()
+    driver.open_session("s1", 1)
+    driver.saved()
+    driver.assign_all(assignment(health=HEALTH), assignment("t2"))
+    for task_id, due in (("t1", "0"), ("t2", "0.025")):
+        driver.flush()
+        driver.saved()
+        driver.done(Call.PREPARE, task_id)
+        driver.started(task_id)
+        assert driver.text.endswith(f"save at {due}")
 
 
 def test_failed_save_is_retried_with_latest_state() -> None:
