@@ -5,6 +5,8 @@ This module avoids slow imports. Each command imports its dependencies when it r
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import os
 import sys
@@ -13,12 +15,19 @@ from collections.abc import Sequence
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.parser import command_line
 
+# Imports create many objects and almost no garbage, so frequent collections only delay a command.
+GC_THRESHOLD = 50_000
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
     # gRPC's internal logs are not useful to users.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _configure_streams()
+    if arguments is None:
+        gc.set_threshold(GC_THRESHOLD)
+        # Otherwise, Python would take every module apart before the process exits.
+        atexit.register(gc.freeze)
     try:
         handler, options = command_line.parse(sys.argv[1:] if arguments is None else arguments)
         handler(options)
