@@ -121,6 +121,8 @@ async def listening(world: World) -> None:
         await site.release(
             RunSpec(command=("idle",)), UpdateState.COMPLETED, spec=replace(SPEC, ports=())
         )
+        # A task that is still draining would delay the release that is timed.
+        await wait_for_services(cluster)
         await site.release(RunSpec(command=("work",)), UpdateState.COMPLETED, 2.5 * WAIT_S)
         (view,) = await site.client.services.list()
         if view.not_listening != SPEC.replicas:
