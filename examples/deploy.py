@@ -15,23 +15,21 @@ def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
     stack = cluster.stacks.deploy_file(path).stack
     print(f"{stack.name}: deploying revision {stack.revision}")
     try:
-        cluster.stacks.wait(stack.name, timeout_s=timeout_s)
+        cluster.stacks.wait(stack.name, revision=stack.revision, timeout_s=timeout_s)
     except client.WaitError as error:
         print(error)
         for service in cluster.stacks.why(stack.name).services:
             print(f"{service.service}: {service.summary}")
             for finding in service.findings:
                 print("; ".join(filter(None, (f"  {finding.message}", finding.advice))))
-        if 0 < stack.complete_revision < stack.revision and not isinstance(
-            error, client.RolledBack
-        ):
+        if not isinstance(error, client.RolledBack):
             try:
-                restored = cluster.stacks.rollback(stack.name, stack.complete_revision).stack
-                print(
-                    f"{stack.name}: rolled back to {stack.complete_revision} as revision "
-                    f"{restored.revision}"
-                )
-            except client.FailedPrecondition as refusal:
+                plan = cluster.stacks.plan_rollback(stack.name).rollback
+                # Someone else may have changed the stack since.
+                if plan.undoes == (stack.revision,):
+                    restored = cluster.stacks.rollback(stack.name, token=plan.token).stack
+                    print(f"{stack.name}: rolling back as revision {restored.revision}")
+            except (client.NotFound, client.FailedPrecondition) as refusal:
                 # Only the user can decide whether an earlier version can read the data.
                 print(refusal)
         return False

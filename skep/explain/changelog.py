@@ -82,12 +82,16 @@ def describe_revisions(revisions: Sequence[Revision]) -> dict[int, str]:
     return summaries
 
 
-def describe_planned_rollback(name: str, plan: PlanStackResponse, target: int | None) -> list[str]:
-    """Return a line for what a rollback undoes, and one for each service that it changes."""
+def describe_rollback_goal(name: str, plan: PlanStackResponse, target: int | None) -> str:
+    """Say which revisions a rollback undoes. `target` is the revision that the user has chosen."""
     numbers = [str(number) for number in plan.rollback.undoes]
     undone = f"revision{'s' if len(numbers) > 1 else ''} {', '.join(numbers)}"
     goals = [f"restore revision {target}"] * bool(target) + [f"undo {undone}"] * bool(numbers)
-    lines = [f"the rollback of {name} will {' and '.join(goals) or 'undo its latest deploy'}"]
+    return f"the rollback of {name} will {' and '.join(goals) or 'undo its latest deploy'}"
+
+
+def describe_restored_services(plan: PlanStackResponse) -> Iterator[str]:
+    """Yield a line for each service that a rollback changes."""
     for item in (item for item in plan.services if item.change is not PlannedChange.NONE):
         if item.new is None:
             effect = "will be removed"
@@ -102,8 +106,7 @@ def describe_planned_rollback(name: str, plan: PlanStackResponse, target: int | 
             effect = with_reason(
                 f"will go from revision {item.revision} to {item.restores}", fields
             )
-        lines.append(f"{item.name} {effect}")
-    return lines
+        yield f"{item.name} {effect}"
 
 
 def _name_change(change: diff.Change) -> str:

@@ -28,7 +28,7 @@ from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import LocalPath
 from skep.errors import Rejected
 from skep.explain import diff as differ
-from skep.explain.changelog import describe_planned_rollback
+from skep.explain.changelog import describe_rollback_goal
 from skep.explain.stacks import (
     downgrade_warning,
     rollback_command,
@@ -274,7 +274,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     await require_permission(cluster, stack=stack.name)
     target = optional_int(params, "revision") or None
     try:
-        plan = await cluster.stacks.plan_rollback(stack.id, target)
+        plan = await cluster.stacks.plan_rollback(stack.name, target)
     except client.NotFound as error:
         raise BadRequest(error.message) from None
     services, downgrades = await compute(_describe_services, plan), plan.rollback.downgrades
@@ -282,8 +282,7 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
     return Plan(
         effects=(
             *([downgrade_warning(downgrades)] if downgrades else []),
-            *await compute(describe_planned_rollback, stack.name, plan, target),
-            "volume data is not affected",
+            f"{describe_rollback_goal(stack.name, plan, target)}; volume data is not affected",
             *await describe_plan(cluster, plan),
             *(
                 line

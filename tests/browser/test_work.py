@@ -70,7 +70,7 @@ def test_stack_rollback_restores_all_services(
     page.click("again")
     page.sees("again_db: command", "again_web: command", "release two", within="main")
     page.click("Restore")
-    page.sees("again will be rolled back to revision 1", "skep rollback -p again --to 1")
+    page.sees("again will restore revision 1", "skep rollback -p again --to 1")
     page.click("Restore", "dialog button")
     page.sees("Stack file (revision 3)", "release one", within="main")
     shared.sdk.stacks.wait("again", timeout_s=60)

@@ -124,6 +124,34 @@ def test_rollbacks_keep_hotfixes_and_skip_unpromoted_canaries(site: Site) -> Non
     assert list_serving() == [{"v1"}, {"hotfix"}]
 
 
+def test_rollback_undoes_what_happened_last(site: Site) -> None:
+    hosts = {"api": "last-api.test", "front": "last-front.test"}
+
+    def roll_back() -> str:
+        result = site.cluster.run("rollback", "-p", "last", within_s=WAIT_S)
+        assert result.returncode == Exit.OK, result.stderr
+        site.net.settle()
+        for host, expected in ((hosts["api"], "v1"), (hosts["front"], "hotfix")):
+            assert {Browser(host).get(at).version for at in site.routers for _ in range(20)} == {
+                expected
+            }
+        return result.stderr
+
+    def has_debug() -> bool:
+        return "DEBUG=1" in site.cluster.skep("exec", "-p", "last", "front", "env")
+
+    settings = {"x-http": hosts["front"], "deploy": {"update_config": {"monitor": "1s"}}}
+    for api, front in (("v1", "old"), ("v2", "old"), ("v2", "hotfix")):
+        deploy(site, "last", api=web(hosts["api"], api, share="25%"), front=app(front) | settings)
+    site.cluster.skep("service", "approve", "last_api", within_s=WAIT_S)
+    assert "will undo revision 2\nlast_api will go from revision 2 to 1" in roll_back()
+
+    site.cluster.skep("service", "update", "--env-add", "DEBUG=1", "last_front", within_s=WAIT_S)
+    assert has_debug()
+    assert "last_front will go from revision 5 to 3: environment.DEBUG removed" in roll_back()
+    assert not has_debug()
+
+
 def test_blue_green_is_reachable_only_at_its_test_addresses_until_promoted(site: Site) -> None:
     port, digest = site.net.port(), base64.b64encode(hashlib.sha1(b"secret").digest()).decode()
     login = f"Basic {base64.b64encode(b'anna:secret').decode()}"

@@ -18,7 +18,12 @@ from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.rows.stacks import StackRevision
 from skep.explain import releases, text
-from skep.explain.changelog import Release, describe_planned_rollback, list_releases
+from skep.explain.changelog import (
+    Release,
+    describe_restored_services,
+    describe_rollback_goal,
+    list_releases,
+)
 from skep.explain.mounts import mount_notes
 from skep.explain.stacks import describe_kept, downgrade_warning, missing_revision
 from skep.explain.text import ago, to_seconds
@@ -119,7 +124,8 @@ def rollback(options: RollbackOptions) -> None:
 
 async def _roll_back_stack(cluster: Cluster, name: str, options: RollbackOptions) -> None:
     plan = await cluster.stacks.plan_rollback(name, options.to, choices=options.choices)
-    for line in describe_planned_rollback(name, plan, options.to):
+    output.note(describe_rollback_goal(name, plan, options.to))
+    for line in describe_restored_services(plan):
         output.note(text.printable(line))
     if (downgrades := plan.rollback.downgrades) and not options.force:
         output.warn(downgrade_warning(downgrades))

@@ -21,7 +21,7 @@ from skep.manager.controllers.autoscaler import actor
 from skep.manager.controllers.autoscaler.core.queues import QueueSource
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core import holds
-from skep.manager.workloads.stacks.core.migrations import find_migrations
+from skep.manager.workloads.stacks.core.releases.watch import _find_migrations
 from tests.support.inprocess import Exit, Hold, Run
 from tests.support.inprocess.shell import Shell
 
@@ -324,8 +324,8 @@ def test_watcher_is_not_mistaken_for_a_migration(shell: Shell, queue: Queue) -> 
     queue.expect(0, 0)
     stack = shell.cluster.stack("shop")
     assert watchers(shell)
-    assert stack.update is not None
-    assert find_migrations(shell.cluster.tables, stack, stack.update) == ()
+    release, *_ = shell.cluster.tables.releases_of(stack.id)
+    assert _find_migrations(shell.cluster.tables, stack, release) == ()
 
 
 def test_admin_operations_do_not_lift_the_quota(shell: Shell, queue: Queue) -> None:

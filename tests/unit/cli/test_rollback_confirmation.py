@@ -28,6 +28,7 @@ def upgraded(shell: Shell) -> Shell:
         assert shell.skep(f"stack deploy -c {shell.file(text)} shop") == 0, shell.err
 
     def reject(request: c.DeployStackRequest) -> None:
+        assert request.rollback_token
         if request.reject_downgrade:
             raise CallError(Code.FAILED_PRECONDITION, "downgrade", {"downgrades": "shop_clock"})
 

@@ -67,7 +67,7 @@ def stack_view(
     specs = tuple(service_view.service.spec for service_view in views)
     spec = StackSpec(name="shop", services=specs, dependencies=depends)
     row = Stack(id=StackId("shop-id"), name="shop", spec=spec, revision=4, update=update)
-    return evaluate(row, views)
+    return replace(evaluate(row, views), latest_release=4)
 
 
 def updating(state: UpdateState, **fields: Any) -> StackUpdate:
@@ -213,7 +213,7 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
             updating(UpdateState.UPDATING),
             [
                 "  update  updating to revision 4 for 60 s",
-                "          -> to undo the latest deploy: skep rollback -p shop",
+                "          -> to undo revision 4: skep rollback -p shop",
             ],
         ),
         (
@@ -221,8 +221,8 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
             [
                 "  update  update to revision 4 paused 0.0 s ago: shop_web.1: task: non-zero exit "
                 "(1); manual action required",
-                "          -> fix the problem and deploy the stack again; to undo the latest "
-                "deploy: skep rollback -p shop; check the logs: skep service logs shop_web",
+                "          -> fix the problem and deploy the stack again; to undo revision 4: "
+                "skep rollback -p shop; check the logs: skep service logs shop_web",
             ],
         ),
         (

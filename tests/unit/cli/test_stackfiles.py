@@ -382,6 +382,7 @@ def test_every_plan_and_deploy_prints_its_warnings_once_and_no_notes(shell: Shel
 def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     line = f"stack deploy -d -c {shell.file(STACK)}"
     assert shell.skep(line) == 0
+    assert shell.skep("service wait -p shop") == 0
     shell.file("services: {web: {command: serve new, ports: ['8080:80']}, extra: {command: x}}")
     assert shell.skep(f"{line} --prune") == 0
     assert shell.skep("service wait -p shop") == 0
@@ -404,7 +405,7 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     assert "command: [tick]" in shell.out or "- tick" in shell.out
     assert shell.skep("rollback -p shop -d") == 0, shell.err
     assert "rolling back shop as revision 4" in shell.err
-    assert "removing shop_extra" in shell.err
+    assert "shop_web will go from revision 3 to 2: deploy.labels.by removed" in shell.err
     assert [row["revision"] for row in shell.rows("history -p shop")] == [4, 3, 2, 1]
     for command in ("rollback --to 3", "history --revision 3", "history --from 2 --to 3"):
         assert shell.skep(f"-p shop {command}") == 1
@@ -413,6 +414,8 @@ def test_stack_history_diff_and_rollback(shell: Shell) -> None:
     assert "hand" in shell.out
     assert shell.skep("rollback -p shop --to 9") == 1
     assert "revision 9 of stack 'shop' not found; available revisions: 4, 2, 1" in shell.err
+    assert shell.skep("rollback -p shop -d") == 0, shell.err
+    assert "removing shop_extra" in shell.err
 
 
 @pytest.mark.slow

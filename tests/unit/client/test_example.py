@@ -67,7 +67,7 @@ def test_deploy_example(
     out = capsys.readouterr().out
     assert out.startswith("shop: deploying revision 1\nshop: running\nshop: deploying revision 2\n")
     assert "not updated after 5 s: shop_web" in out
-    assert out.endswith("shop: rolled back to 1 as revision 3\n")
+    assert out.endswith("shop: rolling back as revision 3\n")
 
 
 def test_deploy_file_errors_include_source_location(

@@ -103,10 +103,11 @@ def test_rotation_of_an_external_secret_reaches_all_users(shell: Shell) -> None:
     assert "refer to key-v2" in do("rotate-secret", ref="key", data="new")["effects"][0]
     for name in ("alone", "shop_api"):
         assert read_secrets(shell, name) == {"key": b"new"}
-    # The stack is still being updated, so the service outside of it must not change either.
-    with pytest.raises(client.FailedPrecondition, match="is being updated"):
-        do("rotate-secret", ref="key-v2", data="newer")
-    assert sorted(row.name for row in shell.cluster.all(Secret)) == ["key", "key-v2"]
+    # A wrong value can be corrected while the stack is still being updated.
+    do("rotate-secret", ref="key-v2", data="newer")
+    assert shell.skep("service wait -p shop") == 0, shell.err
+    for name in ("alone", "shop_api", "shop_web", "shop_web-pre-start-1"):
+        assert read_secrets(shell, name) == {"key": b"newer"}
     assert shell.skep("service rollback alone") == 0, shell.err
     assert read_secrets(shell, "alone") == {"key": b"old"}
 

@@ -185,6 +185,7 @@ configs: {note: {content: a}}
     async def script(sdk: Cluster) -> None:
         await plan_or_apply(sdk, "deploy", {"file": text, "is_confirmed": True})
         later = text.replace("serve", "crash").replace("db", "api")
+        await sdk.stacks.wait("shop", timeout_s=60)
         await plan_and_apply(sdk, "deploy", file=later, prune=True)
         await sdk.stacks.wait("shop", timeout_s=60)
         page = await details.stack(sdk, {"ref": "shop"})
@@ -199,7 +200,8 @@ configs: {note: {content: a}}
         assert result["command"] == "skep rollback -p shop --to 1"
         assert result["is_dangerous"]
         assert result["effects"] == (
-            "shop will be rolled back to revision 1; volume data is not affected",
+            "the rollback of shop will restore revision 1 and undo revision 2; "
+            "volume data is not affected",
             "shop_db will be created",
             "shop_web will be updated and its tasks replaced",
             "shop_api will be removed and its tasks stopped",
