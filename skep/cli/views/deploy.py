@@ -112,8 +112,11 @@ def find_awaited(deploy: DeployStackResponse) -> int:
     """Return the revision to wait for. A deploy that repeats an open release waits for that."""
     stack, requested = deploy.stack, {*deploy.created, *deploy.updated, *deploy.unchanged}
     update = stack.update
-    changes = update.services if update and update.state.is_active and not deploy.removed else ()
-    return max((c.revision for c in changes if c.name in requested), default=0) or stack.revision
+    if update is None or not update.state.is_active:
+        return stack.revision
+    numbers = [change.revision for change in update.services if change.name in requested]
+    # A release that only removes services has no changes.
+    return max([*numbers, update.revision if deploy.removed else 0]) or stack.revision
 
 
 def _is_done(view: ServiceView) -> bool:
