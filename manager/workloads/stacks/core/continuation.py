@@ -18,10 +18,10 @@ from skep.manager.database.store.core.authors import act_for, audit_deferred, au
 from skep.manager.database.store.core.command import is_too_big, wire_size
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary, canary_status, failed_images
+from skep.manager.workloads.authorization.core.audit import TEXT_LIMIT
 from skep.manager.workloads.authorization.core.writes import check_deferred_step, is_allowed
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.resources.core.stack_revisions import TEXT_LIMIT
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.releases import progress, records, rollback, watch
 from skep.manager.workloads.stacks.core.releases.changes import StackTransaction
