@@ -42,9 +42,9 @@ def roll_back_with_stack(stage: Stage, to: int, *, is_automatic: bool = False) -
         service = stage.service()
         row = tx.get(Revision, revision_id(service.id, to))
         assert row is not None
-        return revisions.roll_back(
-            tx, service, row, "its stack", automatic=is_automatic, start_run=is_automatic
-        )
+        if is_automatic:
+            return revisions.roll_back(tx, service, row, "its stack", automatic=True)
+        return revisions.change(tx, service, row.spec, start_run=False, is_rollback=True)
 
     restored = stage.store.commit(write)
     stage.run()

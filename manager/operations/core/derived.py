@@ -5,6 +5,7 @@ They are properties of a node or a service, have no claims, and are not stored a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from skep.domain.base import replace
@@ -17,14 +18,15 @@ from skep.domain.rows.operations import (
     OperationWait,
     WaitReason,
 )
-from skep.domain.rows.releases import ReleaseKind, list_active
-from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.releases import list_active
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.tasktext import Text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.resources.core.drains import find_drain_wait
+from skep.manager.workloads.stacks.core.releases.status import read_report
 
 _DRAIN, _STACK, _SERVICE = "drain-", "release-stack-", "release-service-"
 _PHASES = {
@@ -62,7 +64,8 @@ def find_derived(view: View, ref: str) -> Operation | None:
     service = (
         view.named(Service, name.removeprefix(_SERVICE)) if name.startswith(_SERVICE) else None
     )
-    if stack is not None and (status := _find_status(view, stack, number)):
+    requested = int(number) if re.fullmatch("[0-9]{1,18}", number) else 0
+    if stack is not None and (status := read_report(view, stack, requested).stack.update):
         latest, update = _describe_stack(view, stack, status), (stack.revision, status.state)
     elif service is not None and service.update is not None:
         latest = _describe_service(view, service)
@@ -100,18 +103,6 @@ def _describe_drain(view: View, node: Node) -> Operation:
     wait = find_drain_wait(view, node)
     phase = OperationPhase.DRAINING if wait else OperationPhase.COMPLETED
     return replace(drain, phase=phase, waiting_for=wait)
-
-
-def _find_status(view: View, stack: Stack, number: str) -> StackUpdate | None:
-    """Return the status of a stack's release with this number, or else that of the stack."""
-    rows = (row for row in view.releases_of(stack.id) if row.kind is not ReleaseKind.UPDATE)
-    for row in sorted(rows, key=lambda row: not row.is_open):
-        revision = view.get(StackRevision, stack_revision_id(stack.id, row.number))
-        # A part of a release can be committed, although the rest has been undone.
-        is_intact = row.is_open or (revision is not None and revision.outcome is None)
-        if is_intact and str(row.status.revision) == number:
-            return row.status
-    return stack.update
 
 
 def _describe_stack(view: View, stack: Stack, update: StackUpdate) -> Operation:

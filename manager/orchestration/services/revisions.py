@@ -228,7 +228,6 @@ def roll_back(  # noqa: PLR0913 - independent options
     reason: Text,
     *,
     automatic: bool,
-    start_run: bool = True,
     release: int = 0,
 ) -> Service:
     """Restore the spec of an earlier revision, using the current spec's rollback policy.
@@ -239,9 +238,8 @@ def roll_back(  # noqa: PLR0913 - independent options
         to: The revision to restore.
         reason: Message for the update status.
         automatic: Whether a failure triggered the rollback. A later manual rollback then does not
-            return to the failed spec. Only a manual rollback keeps the replica count.
-        start_run: Whether a job starts a run with the restored spec. An automatic rollback never
-            starts one, because an old migration must not run just because something else failed.
+            return to the failed spec. Only a manual rollback keeps the replica count and runs a
+            job, because an old migration must not run just because something else failed.
         release: The number of the stack revision that the rollback is part of, if any.
 
     Returns:
@@ -276,8 +274,8 @@ def roll_back(  # noqa: PLR0913 - independent options
             rolled_back, is_stopped=True, queued_at_ns=service.queued_at_ns, update=status
         )
     rolled_back = canary_status.after_rollback(tx, service, rolled_back)
-    tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
-    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
+    tasks = tx.tasks_of_service(service.id)
+    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=not automatic)
     tx.update(rolled_back)
     note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
     _add_revision(tx, service, rolled_back, note, to, is_rollback=True)

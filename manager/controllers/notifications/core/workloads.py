@@ -13,7 +13,6 @@ from skep.domain.rows.notifications import Incident
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, TaskState
-from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.spec.jobs import RunState
 from skep.domain.spec.service import StackSpec
 from skep.domain.stackstatus import has_failed
@@ -27,6 +26,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running, may_serve, slots_of
 from skep.manager.orchestration.services.shared_networks import find_shared_network
 from skep.manager.workloads.resources.core.readiness import as_alone
+from skep.manager.workloads.stacks.core.releases.status import read_report
 
 # Longer than a restart, and than the detection of a lost node that would explain the failure.
 FAILURE_DELAY_S = 30.0
@@ -96,10 +96,7 @@ class Workloads:
         deploy = stack.last_deploy
         if update and deploy and deploy.rollback_message and not update.failed:
             # The stack has the status of another release, which has outlasted that rollback.
-            state = UpdateState.ROLLBACK_COMPLETED
-            update = StackUpdate(
-                state=state, revision=deploy.revision, reason=deploy.rollback_message
-            )
+            update = read_report(self._view, stack, deploy.revision).stack.update
         if update is None or update.state.is_active:
             return Condition(key, State.UNKNOWN)
         if not has_failed(update):

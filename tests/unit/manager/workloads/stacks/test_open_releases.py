@@ -98,7 +98,7 @@ def test_admin_who_restores_a_deployers_update_after_a_teardown_is_not_its_autho
 def test_each_release_is_an_operation_with_its_own_outcome() -> None:
     def get_phase(number: int) -> OperationPhase | None:
         operation = find_derived(stage.store.tables, f"{prefix}.{number}")
-        return operation and operation.phase
+        return None if operation is None else operation.phase
 
     stage = with_hotfix(app("api", 2))
     [waiting] = list_derived(stage.store.tables)
