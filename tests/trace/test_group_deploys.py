@@ -200,6 +200,13 @@ def test_watch_rolls_back_a_release_that_changed_both(
     assert set(serving(stage).values()) == {1}
 
 
+def test_release_of_another_service_does_not_make_a_join_a_fix(stage: Stage) -> None:
+    release(stage, stack(vpn(), app(owner="")))
+    stage.deploy(stack(vpn(), app(owner=""), other("web")))
+    with pytest.raises(CallError, match="'shop_app' cannot join the group of 'shop_vpn'"):
+        release(stage, stack(vpn(2), app(), other("web")))
+
+
 def test_service_joins_only_after_the_update_of_its_owner(stage: Stage) -> None:
     release(stage, stack(vpn(), app(owner="")))
     call(stage, update_service, update_request(vpn(2)))

@@ -77,7 +77,7 @@ def _check_membership(
 
     def is_changing(name: str) -> bool:
         if release_identity(before[name]) != release_identity(after[name]):
-            return _is_finished(old.update) and _is_stable(view, name)
+            return not _is_fix(old.update, {name, *moving}) and _is_stable(view, name)
         row = view.named(Service, name)
         return bool(row and row.update and row.update.state is UpdateState.UPDATING)
 
@@ -90,6 +90,13 @@ def _check_membership(
                         "updated; deploy the two changes separately, and let the first finish (to "
                         "join or leave an IPC namespace, first set 'ipc: shareable' on its owner)"
                     )
+
+
+def _is_fix(update: StackUpdate | None, names: set[str]) -> bool:
+    """Return whether a change to some services follows a failure, or their unfinished release."""
+    if update is not None and update.state is UpdateState.UPDATING:
+        return not names.isdisjoint(update.list_names())
+    return not _is_finished(update)
 
 
 def _is_stable(view: View, name: str) -> bool:
