@@ -35,7 +35,6 @@ from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary_status, failed_images, shipments
-from skep.manager.orchestration.services.group_rules import find_restore_problem
 from skep.manager.orchestration.services.group_updates import (
     find_dependent_obstacle,
     list_failing_dependents,
@@ -282,23 +281,22 @@ def roll_back(  # noqa: PLR0913 - independent options
     return rolled_back
 
 
-def find_rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
-    """Return why an earlier spec cannot be restored, or "" if it can."""
-    conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
-    return conflict[1] if conflict else missing_file(tx, spec) or find_restore_problem(tx, spec)
+def find_conflict(tx: Transaction, spec: ServiceSpec, leaving: Iterable[str] = ()) -> str:
+    """Return why a stored spec can no longer be applied, or "" if it can.
 
-
-def published_port_conflict(
-    tx: Transaction, spec: ServiceSpec, exclude: Iterable[str] = ()
-) -> tuple[int, str] | None:
-    """Find the first port in a spec that another service already publishes.
-
-    Services named in `exclude` are ignored.
-
-    Returns:
-        The index of the port and an error message, or None if there is no conflict.
+    The ports of the `leaving` services count as free.
     """
-    return next(list_port_conflicts(spec, find_publishers(tx, (spec,), exclude)), None)
+    conflicts = list_port_conflicts(spec, find_publishers(tx, (spec,), leaving))
+    return next((message for _, message in conflicts), "") or find_missing(tx, spec)
+
+
+def find_missing(view: View, spec: ServiceSpec) -> str:
+    """Describe a network, config or secret of a spec that has been removed, or return ""."""
+    for use in spec.task.networks:
+        network = view.named(Network, use.network)
+        if network is None or network.is_removing:
+            return f"network {use.network!r} {'is being removed' if network else 'not found'}"
+    return missing_file(view, spec)
 
 
 Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
@@ -358,17 +356,6 @@ def list_port_conflicts(spec: ServiceSpec, taken: Publishers) -> Iterator[tuple[
                 name = f"{port.published}/{port.protocol.value}"
                 yield index, f"port {name} is already published by service {owner!r}"
                 break
-
-
-def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:
-    """Return the index of the spec's first unusable network and an error message, or None."""
-    for index, use in enumerate(spec.task.networks):
-        network = view.named(Network, use.network)
-        if network is None:
-            return index, f"network {use.network!r} not found"
-        if network.is_removing:
-            return index, f"network {use.network!r} is being removed"
-    return None
 
 
 def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bool]]:

@@ -44,14 +44,6 @@ def allows_downgrade(spec: ServiceSpec) -> bool:
     return spec.update.failure_action is FailureAction.ROLLBACK or spec.canary.is_enabled
 
 
-def may_downgrade_to(view: View, service: Service, target: Revision | None) -> bool:
-    """Return whether an explicit `failure_action: rollback` applies to a revision.
-
-    It accepts an older version of the program, but not other volumes or hostnames for members.
-    """
-    return target is None or not separates_from_data(view, service, target.spec)
-
-
 def protected_revision(view: View, service: Service, target: Revision | None) -> Revision | None:
     """Return the oldest revision that an automatic rollback can safely restore.
 
@@ -62,9 +54,13 @@ def protected_revision(view: View, service: Service, target: Revision | None) ->
 
     Returns:
         The latest revision of the version that last started with writable storage, or None if
-            restoring `target` downgrades no data. This may be an intermediate version, if the
-            current version has not started yet.
+            restoring `target` downgrades no data or is allowed to. This may be an intermediate
+            version, if the current version has not started yet.
     """
+    # The policy accepts an older version, but not other volumes or hostnames for members.
+    is_allowed = allows_downgrade(service.spec)
+    if is_allowed and not (target and separates_from_data(view, service, target.spec)):
+        return None
     started = last_started(view, service)
     if started is None or target is None:
         return started
@@ -81,8 +77,6 @@ def protected_task_revision(view: View, service: Service) -> int | None:
     if service.update is None:
         return None
     base = view.get(Revision, revision_id(service.id, service.update.base_revision))
-    if allows_downgrade(service.spec) and may_downgrade_to(view, service, base):
-        return None
     protected = protected_revision(view, service, base)
     return None if protected is None else _task_revision(protected)
 

@@ -14,13 +14,13 @@ from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import NAMESPACE, ServiceSpec
 from skep.errors import CallError, Rejected
-from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import R, Transaction
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.group_rules import list_partners, list_unpaired
 from skep.manager.workloads.resources.core.canary import check_release
 from skep.manager.workloads.resources.core.groups import scale_partners
 from skep.manager.workloads.resources.core.writers import find_second_instance, find_writer_problem
+from skep.manager.workloads.stacks.core.handover.steps import is_handover_of
 
 NewId = Callable[[], str]
 
@@ -65,7 +65,8 @@ def apply_change(
         spec = with_preserved_fields(spec, service.spec, kept)
     elif any(existing.name == spec.name for existing in tx.all(Service)):
         return "a service with this name already exists outside this stack; choose another name"
-    if problem := find_conflict(tx, spec):
+    leaving = (old.name for old in tx.all(Service) if is_handover_of(old, {spec.name}))
+    if problem := revisions.find_conflict(tx, spec, leaving):
         return problem
     if service is None:
         new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
@@ -111,21 +112,3 @@ def _change_service(tx: Transaction, service: Service, spec: ServiceSpec, releas
             return str(error)
     revisions.change(tx, service, spec, release=release)
     return ""
-
-
-def find_conflict(view: Transaction, spec: ServiceSpec) -> str:
-    """Return why a spec can no longer be applied, or "" if it can."""
-    leaving = _services_releasing_ports(view, spec)
-    conflict = revisions.published_port_conflict(view, spec, leaving) or revisions.missing_network(
-        view, spec
-    )
-    return revisions.missing_file(view, spec) if conflict is None else conflict[1]
-
-
-def _services_releasing_ports(view: View, spec: ServiceSpec) -> list[str]:
-    """Return the names of the services that are releasing their ports for a spec to take over."""
-    return [
-        old.name
-        for old in view.all(Service)
-        if any(new.name == spec.name for new in old.list_successors())
-    ]

@@ -30,14 +30,15 @@ from skep.manager.database.store.core.authors import act_for, audit_deferred
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import (
-    allows_downgrade,
     cancel_unstarted,
-    may_downgrade_to,
     protected_revision,
 )
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services import failed_images, revisions, shipments
-from skep.manager.orchestration.services.group_rules import pair_restored_counts
+from skep.manager.orchestration.services.group_rules import (
+    find_restore_problem,
+    pair_restored_counts,
+)
 from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.orchestration.services.scaling import scale, with_count_of
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
@@ -191,12 +192,9 @@ class _Rollback:
         ):
             if any(c.before and undo.is_handed_over(tx, c.before, other) for c in self._changes):
                 return f"{other.name} may have changed the data of a restored service"
-        for spec in (
-            change.before for change in self._changes if change.before and change.revision
-        ):
-            blocker = revisions.published_port_conflict(tx, spec, names)
-            blocker = blocker or revisions.missing_network(tx, spec)
-            if problem := blocker[1] if blocker else revisions.missing_file(tx, spec):
+        for change in self._changes:
+            spec = change.before if change.revision else None
+            if spec and (problem := revisions.find_conflict(tx, spec, names)):
                 return f"{spec.name} cannot be restored: {problem}"
         return ""
 
@@ -351,7 +349,7 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
     elif target.task_revision == service.task_revision:
         problem = "the new version has started with writable storage"
     else:
-        problem = revisions.find_rollback_blocker(tx, target.spec)
+        problem = revisions.find_conflict(tx, target.spec) or find_restore_problem(tx, target.spec)
         problem = problem or find_rollback_denial(tx, service, target)
     if target is None or problem:
         reason = f"not rolled back because {problem}; " + status.reason
@@ -380,16 +378,10 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
 
 def _find_protected(view: View, service: Service, target: Revision | None) -> Revision | None:
     """Return the revision that a service stays on to protect its data, or None if it need not."""
-    if allows_downgrade(service.spec) and may_downgrade_to(view, service, target):
-        return None
-    protected = protected_revision(view, service, target)
-    if protected is None:
-        return None
-    spec = protected.spec
-    is_incomplete = revisions.missing_network(view, spec) or revisions.missing_file(view, spec)
-    if is_incomplete or is_same_version(spec, service.spec):
+    row = protected_revision(view, service, target)
+    if row and (revisions.find_missing(view, row.spec) or is_same_version(row.spec, service.spec)):
         return view.get(Revision, revision_id(service.id, service.revision))
-    return protected
+    return row
 
 
 def _with_count(view: View, service: Service, target: Revision, released: int) -> Revision:
