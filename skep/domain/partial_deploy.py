@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import replace
 from skep.domain.releases import step_jobs
+from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import StackSpec
 from skep.errors import Rejected
 
@@ -24,20 +25,14 @@ def select_services(stack: StackSpec, names: Iterable[str], *, no_deps: bool = F
         Rejected: A name is not a service of the stack.
     """
     specs = {spec.name: spec for spec in stack.services}
-    pending = []
+    requested = set[str]()
     for name in names:
         spec = specs.get(f"{stack.name}_{name}") or specs.get(name)
         if spec is None:
             available = ", ".join(full.removeprefix(f"{stack.name}_") for full in specs)
             raise Rejected(f"no such service: {name[:80]}; available services: {available}")
-        pending += [spec.name, *(job.name for job in step_jobs(spec))]
-    requested = set(pending)
-    needs: dict[str, list[str]] = {}
-    for dependency in () if no_deps else stack.dependencies:
-        needs.setdefault(dependency.service, []).append(dependency.on)
-    for name in pending:
-        pending += needs.pop(name, [])
-    selected = set(pending)
+        requested.update(item.name for item in (spec, *step_jobs(spec)))
+    selected = DependencyGraph(() if no_deps else stack.dependencies).with_dependencies(requested)
     services = tuple(spec for spec in stack.services if spec.name in selected)
     named = {rule.service for spec in services for rule in spec.task.placement.affinity}
     networks = {use.network for spec in services for use in spec.task.networks}

@@ -6,7 +6,7 @@ The orchestrator enforces the budget; see
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.members import budget_of
@@ -14,8 +14,10 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.modes import REPLICAS_LIMIT
+from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import DisruptionBudget, ServiceSpec
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.services.group_rules import list_waiting
 from skep.manager.orchestration.services.revisions import stack_name
 
 # A safe-to-stop check is enforced together with the budget, but does not imply a limit.
@@ -47,19 +49,9 @@ def _specs_in_effect(view: View, service: Service) -> Iterator[ServiceSpec]:
         base = view.get(Revision, revision_id(service.id, update.base_revision))
         if base is not None:
             yield replace(base.spec, disruption_budget=None)
-    stack = view.get(Stack, service.stack_id or "")
-    if stack is not None:
-        yield from (spec for spec in _pending_specs(stack) if spec.name == service.name)
-
-
-def _pending_specs(stack: Stack) -> list[ServiceSpec]:
-    """Return the specs with a group that the stack's update has yet to apply."""
-    if stack.update is None or not stack.update.state.is_active:
-        return []
-    grouped = [spec for spec in stack.spec.services if _group_of(spec.disruption_budget)]
-    changes = stack.update.services if grouped else ()
-    waiting = {change.name for change in changes if change.is_waiting}
-    return [spec for spec in grouped if spec.name in waiting]
+    pending = list_waiting(view.get(Stack, service.stack_id or "")).get(service.name)
+    if pending is not None and _group_of(pending.disruption_budget):
+        yield pending
 
 
 def _group_of(budget: DisruptionBudget | None) -> str:
@@ -83,34 +75,13 @@ def find_peers(view: View, service: Service) -> list[Service]:
         and stack_name(view, other) == stack
         and _group_of(find_budget(view, other)) == group
     ]
-    existing = {row.name for row in (service, *peers)}
-    peers += _uncreated_peers(view, view.named(Stack, stack), group, existing)
+    existing, row = {peer.name for peer in (service, *peers)}, view.named(Stack, stack)
+    graph = DependencyGraph(row.spec.dependencies if row else ())
+    peers += (
+        Service(id=ServiceId(f"pending.{name}"), name=name, spec=spec)
+        for name, spec in list_waiting(row).items()
+        if _group_of(spec.disruption_budget) == group and view.named(Service, name) is None
+        # If it depends on an existing member, each would wait for the other.
+        if existing.isdisjoint(graph.find_dependencies(name))
+    )
     return sorted(peers, key=lambda peer: peer.name)
-
-
-def _uncreated_peers(
-    view: View, stack: Stack | None, group: str, existing: Collection[str]
-) -> list[Service]:
-    """Return placeholders for the services of a group that a deploy has yet to create.
-
-    A service that depends on an existing member is skipped, since each would wait for the other.
-    """
-    if stack is None:
-        return []
-    return [
-        Service(id=ServiceId(f"pending.{spec.name}"), name=spec.name, spec=spec)
-        for spec in _pending_specs(stack)
-        if _group_of(spec.disruption_budget) == group
-        and view.named(Service, spec.name) is None
-        and not _depends_on_any(stack, spec.name, existing)
-    ]
-
-
-def _depends_on_any(stack: Stack, name: str, others: Collection[str]) -> bool:
-    edges: dict[str, list[str]] = {}
-    for dependency in stack.spec.dependencies:
-        edges.setdefault(dependency.service, []).append(dependency.on)
-    reached = edges.pop(name, [])
-    for other in reached:
-        reached += edges.pop(other, [])
-    return any(other in others for other in reached)

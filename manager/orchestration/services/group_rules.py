@@ -55,27 +55,22 @@ def list_final_specs(view: View, stack: Stack | None) -> dict[str, ServiceSpec]:
     """Return the specs of a stack's services as they will be after its update and its teardown."""
     if stack is None:
         return {}
-    update = stack.update
-    pruned = update.removed if update is not None and update.state.is_active else ()
+    update = stack.update if stack.update and stack.update.state.is_active else None
+    pruned = () if update is None else update.removed
     return {
         row.name: row.spec
         for row in view.all(Service)
         if row.stack_id == stack.id
         if not (row.is_removing or row.name in pruned or row.id in stack.leaving)
-        if row.handover is None or not row.handover.is_pruned or not _is_updating(stack)
+        if not (update and row.handover and row.handover.is_pruned)
     } | list_waiting(stack)
-
-
-def _is_updating(stack: Stack) -> bool:
-    return stack.update is not None and stack.update.state.is_active
 
 
 def list_waiting(stack: Stack | None) -> dict[str, ServiceSpec]:
     """Return the specs that a stack's active update has yet to apply, by service name."""
-    if stack is None or stack.update is None or not _is_updating(stack):
+    if stack is None or stack.update is None or not stack.update.state.is_active:
         return {}
-    changes = stack.update.services
-    names = {change.name for change in changes if change.is_waiting and not change.is_restarted}
+    names = {change.name for change in stack.update.services if change.is_pending}
     return {spec.name: spec for spec in stack.spec.services if spec.name in names} if names else {}
 
 

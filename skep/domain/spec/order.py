@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping, Sequence
+from typing import TypeVar
 
 from skep.domain.base import Struct
+
+N = TypeVar("N")
 
 
 class Condition(enum.Enum):
@@ -46,17 +49,22 @@ class DependencyGraph:
 
     def find_dependencies(self, name: str) -> set[str]:
         """Return the services that a service depends on."""
-        return _find_reachable(self._dependencies, name)
+        return self.with_dependencies((name,)) - {name}
+
+    def with_dependencies(self, names: Iterable[str]) -> set[str]:
+        """Return the named services, and all that they depend on."""
+        return find_reachable(self._dependencies, names)
 
     def find_dependents(self, name: str) -> set[str]:
         """Return the services that depend on a service."""
-        return _find_reachable(self._dependents, name)
+        return find_reachable(self._dependents, (name,)) - {name}
 
 
-def _find_reachable(edges: Mapping[str, Sequence[str]], start: str) -> set[str]:
-    reached, pending = {start}, [start]
+def find_reachable(edges: Mapping[N, Sequence[N]], starts: Iterable[N]) -> set[N]:
+    """Return the `starts`, and all nodes of a graph that can be reached from them."""
+    pending = list(reached := set(starts))
     while pending:
         targets = set(edges.get(pending.pop(), ())) - reached
         reached |= targets
         pending += targets
-    return reached - {start}
+    return reached

@@ -9,6 +9,7 @@ from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Network, Secret, Service, Task
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of
@@ -104,18 +105,11 @@ def continue_removal(tx: Transaction, stack: Stack) -> None:
 
 def find_needed(view: View, stack: Stack, users: Container[str] | None = None) -> set[str]:
     """Return the names of the services that tasks of `users`, or of any service, may still need."""
-    dependencies: dict[str, list[str]] = {}
-    for dependency in stack.spec.dependencies:
-        dependencies.setdefault(dependency.service, []).append(dependency.on)
-    names = (name for name in dependencies if users is None or name in users)
-    pending = [name for name in names if has_live_tasks(view, name)]
-    needed: set[str] = set()
-    while pending:
-        # The dependency may be indirect, through a job that finished long ago.
-        for name in dependencies.pop(pending.pop(), ()):
-            needed.add(name)
-            pending.append(name)
-    return needed
+    order = stack.spec.dependencies
+    names = {item.service for item in order if users is None or item.service in users}
+    live = {name for name in names if has_live_tasks(view, name)}
+    # The dependency may be indirect, through a job that finished long ago.
+    return DependencyGraph(order).with_dependencies(d.on for d in order if d.service in live)
 
 
 def has_live_tasks(view: View, name: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from skep.domain.base import replace
@@ -14,6 +14,7 @@ from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandove
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
+from skep.domain.spec.order import find_reachable
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
@@ -270,8 +271,7 @@ def _with_routes(handover: ServiceHandover, old: Service) -> ServiceHandover:
     return replace(handover, claims=tuple(claims), router_labels=labels, routed=routed)
 
 
-_Step = tuple[str, str]
-"""A service's name, and either `_APPLIED` or `_READY`."""
+# The two steps of a service's change.
 _APPLIED, _READY = "applied", "ready"
 
 
@@ -279,7 +279,7 @@ def _with_delays(
     spec: StackSpec, handovers: Mapping[str, ServiceHandover]
 ) -> dict[str, ServiceHandover]:
     """Clear `delays_update` wherever the successors would in turn wait for the update."""
-    waits: dict[_Step, list[_Step]] = {}
+    waits = {(item.name, _READY): [(item.name, _APPLIED)] for item in spec.services}
     for dependency in spec.dependencies:
         waits.setdefault((dependency.service, _APPLIED), []).append((dependency.on, _READY))
     for name, handover in handovers.items():
@@ -298,20 +298,8 @@ def _with_delays(
             needed = [(new.name, _APPLIED) for new in list_takers(handover)]
         else:
             needed = [(new.name, _READY) for new in handover.successors]
-        if (name, _APPLIED) in _list_prerequisites(waits, needed):
+        if (name, _APPLIED) in find_reachable(waits, needed):
             result[name] = replace(handover, delays_update=False)
         else:
             waits.setdefault((name, _APPLIED), []).extend(needed)
     return result
-
-
-def _list_prerequisites(
-    waits: Mapping[_Step, Sequence[_Step]], steps: Sequence[_Step]
-) -> Iterator[_Step]:
-    pending, seen = list(steps), set(steps)
-    for step in pending:
-        yield step
-        for earlier in (*waits.get(step, ()), (step[0], _APPLIED)):
-            if earlier not in seen:
-                seen.add(earlier)
-                pending.append(earlier)
