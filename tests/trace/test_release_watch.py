@@ -475,11 +475,19 @@ def test_rollback_skips_abandoned_releases_after_another_deploy(stage: Stage) ->
     assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
 
 
+def test_watch_restores_a_service_that_was_rolled_back_by_hand(stage: Stage) -> None:
+    release(stage)
+    stage.roll_back("web")
+    run(stage)
+    deploy(stage, service("web", 3))
+    crash(stage)
+    assert version(stage) == 1
+
+
 def test_rollback_skips_a_release_whose_service_was_rolled_back(stage: Stage) -> None:
     release(stage)
     request = RollbackServiceRequest(request_id="1", ref="web")
     stage.store.commit(lambda tx: rollback_service(tx, request))
     run(stage)
     deploy(stage, service("web", 3))
-    assert history(stage)[1].failure == "web was rolled back manually"
     assert roll_back(stage) == 1

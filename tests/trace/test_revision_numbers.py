@@ -62,7 +62,7 @@ def test_changes_outside_a_deploy_take_the_next_number() -> None:
     wait(stage)
     stage.deploy(stack(API, service("db", 1)))
     assert history(stage) == [
-        "2 failed: db: entrypoint",
+        "2 superseded: db: entrypoint",
         "3 superseded: api: entrypoint",
         "4 rolled back: api: restarted; db: restarted",
         "5 superseded: db: entrypoint, force (rollback to 1)",

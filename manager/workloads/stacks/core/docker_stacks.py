@@ -15,8 +15,7 @@ from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, StackId, replace
 from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
-from skep.domain.releases import is_same_version
-from skep.domain.rows.objects import Network, Revision, Service, revision_id
+from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
@@ -74,53 +73,30 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
 def with_completion(tx: Transaction, stack: Stack) -> Stack:
     """Mark the stack's latest Docker-deployed revision complete if its rollout succeeded.
 
-    For any stack, also record the result of `find_failure`. Return the resulting stack.
+    Also record the result of `find_failure`. Return the resulting stack.
     """
     if failure := find_failure(tx, stack):
         record_failure(tx, stack, failure)
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack
-    views = [service_view(tx, service) for service in _services(tx, stack)]
+    views = [service_view(tx, row) for row in tx.all(Service) if row.stack_id == stack.id]
     is_complete = views and stackstatus.evaluate(stack, views).verdict is StackVerdict.SUCCEEDED
     return replace(stack, complete_revision=stack.revision) if is_complete else stack
 
 
 def find_failure(view: View, stack: Stack) -> Text:
-    """Return how a service has abandoned the stack's latest revision, or "" if none has.
-
-    A user may have rolled back a service that it changed. In a Docker-deployed revision, a
-    service's update may also have failed.
-    """
+    """Return how the stack's latest revision has failed, if a Docker client deployed it, or ""."""
     row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    if row is None or row.abandoned_at_ns is not None:
+    if stack.update is not None or row is None or row.abandoned_at_ns is not None:
         return ""
     for spec in stack.spec.services:
         service = view.named(Service, spec.name)
         if service is None or service.stack_id != stack.id or service.update is None:
             continue
-        update = service.update
-        is_undone = update.state.is_rollback and update.is_requested
-        is_recent = update.started_at_ns >= row.created_at_ns
-        is_lost = is_undone and is_recent and not is_same_version(spec, service.spec)
-        if is_lost and _has_changed(view, row, service, spec):
-            return f"{service.name} was rolled back manually"
-        if stack.update is not None:
-            continue
-        is_reverted = service.requested_revision != service.revision
-        if service.update.state is UpdateState.PAUSED or (
-            is_reverted and service.spec.task != spec.task
-        ):
-            return f"{service.name}: " + (service.update.reason or service.update.message)
+        update, is_reverted = service.update, service.requested_revision != service.revision
+        if update.state is UpdateState.PAUSED or (is_reverted and service.spec.task != spec.task):
+            return f"{service.name}: " + (update.reason or update.message)
     return ""
-
-
-def _has_changed(view: View, row: StackRevision, service: Service, spec: ServiceSpec) -> bool:
-    """Return whether a stack revision has changed a service, whose `spec` it lists."""
-    previous = view.get(StackRevision, stack_revision_id(row.stack_id, row.predecessor))
-    if previous is None or view.get(Revision, revision_id(service.id, row.number)) is not None:
-        return True
-    listed = (old for old in previous.spec.services if old.name == spec.name)
-    return not any(is_same_version(old, spec) for old in listed)
 
 
 def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> tuple[StackId, int]:
@@ -155,7 +131,7 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
     stack = adopt_stack(tx, name, new_id)
     if stack is None or stack.is_removing:
         return
-    if any(not row.is_removing and row.id != service.id for row in _services(tx, stack)):
+    if any(row.id != service.id for row in records.list_services(tx, stack.id)):
         if number := _change(tx, stack, service.name, None):
             opening.record_removal(tx, stack, service, number)
         return
@@ -226,10 +202,6 @@ def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
         return False
     before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.predecessor))
     return _spec_of(current, name) == (None if before is None else _spec_of(before, name))
-
-
-def _services(view: View, stack: Stack) -> list[Service]:
-    return [row for row in view.all(Service) if row.stack_id == stack.id]
 
 
 def _spec_of(row: Stack | StackRevision, name: str) -> ServiceSpec | None:

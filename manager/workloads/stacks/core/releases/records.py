@@ -50,6 +50,11 @@ def find_service(view: View, stack_id: str, name: str) -> Service | None:
     return row if row is not None and row.stack_id == stack_id and not row.is_removing else None
 
 
+def list_services(view: View, stack_id: str) -> list[Service]:
+    """Return the services of a stack that are not being removed."""
+    return [row for row in view.all(Service) if row.stack_id == stack_id and not row.is_removing]
+
+
 def save_as_latest(tx: Transaction, release: Release) -> Release:
     """Store a release as the first to be undone, and return it. A new one has an empty ID."""
     position = 1 + max((row.position for row in tx.releases_of(release.stack_id)), default=0)
