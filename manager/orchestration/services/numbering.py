@@ -7,8 +7,6 @@ means the same release everywhere, and neither a stack's nor a service's numbers
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from skep.domain.base import replace
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
@@ -22,7 +20,7 @@ REVISION_HISTORY_LIMIT = 10
 
 def next_stack_number(view: View, stack: Stack) -> int:
     """Return the first number that neither a stack nor any of its services has used."""
-    used = (service.revision for service in _list_services(view, stack))
+    used = (service.revision for service in view.all(Service) if service.stack_id == stack.id)
     return max(stack.revision, stack.retired_revision, *used) + 1
 
 
@@ -67,7 +65,3 @@ def evaluate_ending(old: Service, new: Service, *, is_rollback: bool) -> Revisio
     if update is None or is_finished:
         return RevisionOutcome.SUPERSEDED
     return RevisionOutcome.FAILED if update.state.is_paused else RevisionOutcome.REPLACED
-
-
-def _list_services(view: View, stack: Stack) -> Iterator[Service]:
-    return (service for service in view.all(Service) if service.stack_id == stack.id)

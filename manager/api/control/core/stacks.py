@@ -80,6 +80,7 @@ from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
 from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
 from skep.manager.workloads.stacks.core.releases.downgrades import reject_downgrades
 from skep.manager.workloads.stacks.core.releases.opening import DeployOpening
+from skep.manager.workloads.stacks.core.releases.records import list_services
 
 
 def deploy_stack(
@@ -148,10 +149,13 @@ class _Deploy:
         self._specs = {f"spec.services[{index}]": item for index, item in enumerate(spec.services)}
         self._written = {at: s for at, s in self._specs.items() if scope.is_written(s.name)}
         self._applied = {item.name for item in self._written.values()}
-        self._orphans = sorted(service.name for service in _find_orphans(tx, spec))
+        existing = {row.name for row in (list_services(tx, old.id) if old else ())}
+        self._orphans = sorted(existing - {item.name for item in spec.services})
         self._opening = DeployOpening(tx, old, self._request, scope)
         self._pruned = scope.list_pruned(self._orphans, self._opening.pruning, prune=request.prune)
-        steps = () if request.prune else _list_steps(old, self._orphans)
+        # A step's job is removed once its service no longer declares it, even without pruning.
+        parents = () if old is None or request.prune else old.spec.services
+        steps = {job.name for item in parents for job in step_jobs(item)} & {*self._orphans}
         self._removed = tuple(sorted({*self._pruned, *steps}))
 
     def check(self) -> tuple[str, ...]:
@@ -442,25 +446,6 @@ def _without_kept_counts(tx: Transaction, stack: StackSpec) -> StackSpec:
         for s in stack.services
     )
     return replace(stack, services=tuple(services))
-
-
-def _list_steps(stack: Stack | None, names: Iterable[str]) -> set[str]:
-    """Return the step jobs among some names. Each is removed along with its parent service."""
-    services = () if stack is None else stack.spec.services
-    return {job.name for service in services for job in step_jobs(service)}.intersection(names)
-
-
-def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:
-    """Return the stack's services that are missing from its new spec."""
-    stack = tx.named(Stack, spec.name)
-    if stack is None:
-        return []
-    names = {service_spec.name for service_spec in spec.services}
-    return [
-        service
-        for service in tx.all(Service)
-        if service.stack_id == stack.id and service.name not in names and not service.is_removing
-    ]
 
 
 def _has_diverged(

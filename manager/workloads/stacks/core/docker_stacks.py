@@ -15,6 +15,7 @@ from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, StackId, replace
 from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
+from skep.domain.revisions import is_same_release
 from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -29,7 +30,6 @@ from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     record_failure,
-    revisions_of,
 )
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core import removal
@@ -61,12 +61,16 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
         )
         # The stack continues the numbers that its services have used so far.
         number = max((row.revision for row in services), default=1)
-        stack = Stack(id=StackId(new_id()), name=name, spec=spec, revision=number)
-        tx.create(stack)
-        add_revision(tx, stack, NOTE, is_from_docker_api=True)
+        stack = _create(tx, spec, new_id, number)
     for row in (*services, *networks):
         assert stack is not None
         tx.update(replace(row, stack_id=stack.id))
+    return stack
+
+
+def _create(tx: Transaction, spec: StackSpec, new_id: NewId, number: int = 1) -> Stack:
+    tx.create(stack := Stack(id=StackId(new_id()), name=spec.name, spec=spec, revision=number))
+    add_revision(tx, stack, NOTE, is_from_docker_api=True)
     return stack
 
 
@@ -110,11 +114,7 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
         CallError: The stack is being removed.
     """
     check_stack_name(name, "stack")
-    stack = adopt_stack(tx, name, new_id)
-    if stack is None:
-        stack = Stack(id=StackId(new_id()), name=name, spec=StackSpec(name=name))
-        tx.create(stack)
-        add_revision(tx, stack, NOTE, is_from_docker_api=True)
+    stack = adopt_stack(tx, name, new_id) or _create(tx, StackSpec(name=name), new_id)
     if stack.is_removing:
         raise failed_precondition(f"stack {name!r} is still being removed; try again shortly")
     if stack.is_down:
@@ -140,10 +140,7 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
             labels = tuple(sorted({**dict(network.spec.labels), STACK_LABEL: name}.items()))
             labeled = replace(network.spec, labels=labels)
             tx.update(replace(network, stack_id=None, spec=labeled))
-    for revision in revisions_of(tx, stack):
-        tx.remove(StackRevision, revision.id)
-    records.discard_all(tx, stack.id)
-    tx.remove(Stack, stack.id)
+    records.delete_stack(tx, stack)
     removal.remove_source(tx, name)
 
 
@@ -154,11 +151,8 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         The number of the revision that records the change, or 0 if none does.
     """
     old = _spec_of(stack, name)
-    if old is None or spec is None:
-        is_same = old is spec
-    else:
-        # Scaling can be frequent and does not create a revision.
-        is_same = replace(old, replicas=spec.replicas) == spec
+    # Scaling can be frequent and does not create a revision.
+    is_same = is_same_release(old, spec) if old and spec else old is spec
     kinds = {release.kind for release in records.list_open(tx, stack.id)}
     if is_same or kinds - {ReleaseKind.UPDATE}:
         return 0
@@ -168,15 +162,12 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
     if spec is not None:
         services.append(spec)
         preserve_replicas += (name,)
-    network_names = {item.name for item in stack.spec.networks}
-    networks = (row.spec for row in tx.all(Network) if row.stack_id == stack.id)
+    listed = {item.name for item in stack.spec.networks}
+    added = (r.spec for r in tx.all(Network) if r.stack_id == stack.id and r.name not in listed)
     new_spec = replace(
         stack.spec,
         services=tuple(services),
-        networks=(
-            *stack.spec.networks,
-            *(item for item in networks if item.name not in network_names),
-        ),
+        networks=(*stack.spec.networks, *added),
         preserve_replicas=preserve_replicas,
     )
     current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))

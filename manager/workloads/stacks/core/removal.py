@@ -18,7 +18,6 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.files import remove_stack_files
 from skep.manager.workloads.resources.core.networks import remove_stack_networks
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core.releases import records
 
 
@@ -63,20 +62,13 @@ def _remove_all(tx: Transaction, stack: Stack) -> None:
             mark_removed(tx, service)
     remove_stack_networks(tx, stack)
     remove_stack_files(tx, stack)
-    for row in revisions_of(tx, stack):
-        tx.remove(StackRevision, row.id)
-    records.discard_all(tx, stack.id)
-    tx.remove(Stack, stack.id)
+    records.delete_stack(tx, stack)
 
 
 def _hold_back(tx: Transaction, stack: Stack) -> None:
     """Defer the removal of services that still have dependents, and of the stack's resources."""
     names = find_needed(tx, stack)
-    needed = [
-        service
-        for service in tx.all(Service)
-        if service.stack_id == stack.id and service.name in names
-    ]
+    needed = [row for row in tx.all(Service) if row.stack_id == stack.id and row.name in names]
     if not needed:
         return
     for service in needed:
@@ -89,11 +81,7 @@ def _hold_back(tx: Transaction, stack: Stack) -> None:
 
 def continue_removal(tx: Transaction, stack: Stack) -> None:
     """Remove services that are no longer needed, and the stack after its last service."""
-    remaining = [
-        service
-        for service in tx.all(Service)
-        if service.stack_id == stack.id and not service.is_removing
-    ]
+    remaining = records.list_services(tx, stack.id)
     needed = find_needed(tx, stack)
     removable = [service for service in remaining if service.name not in needed]
     if len(removable) == len(remaining):

@@ -18,6 +18,7 @@ from skep.domain.storage import writable_storage_of, write_same_storage
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core.handover.storage import takes_over
+from skep.manager.workloads.stacks.core.releases.records import list_services
 
 Handovers = Mapping[str, ServiceHandover]
 """Handovers by the name of the predecessor."""
@@ -111,8 +112,7 @@ def _has_left(old: Service | None) -> bool:
 
 
 def _list_recorded(view: View, stack: Stack) -> Handovers:
-    rows = (row for row in view.all(Service) if row.stack_id == stack.id and not row.is_removing)
-    return {row.name: row.handover for row in rows if row.handover}
+    return {row.name: row.handover for row in list_services(view, stack.id) if row.handover}
 
 
 def _list_pairs(spec: StackSpec, handovers: Handovers) -> Iterator[tuple[str, Successor]]:

@@ -22,6 +22,7 @@ from skep.domain.updates import can_overlap, compete_for_node, may_compete
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.handover import checks, storage
 from skep.manager.workloads.stacks.core.handover.steps import is_handover_of
+from skep.manager.workloads.stacks.core.releases.records import list_services
 
 # The topic of all candidates that have routes.
 _ROUTED = ()
@@ -38,8 +39,8 @@ def plan_deploy(
     """
     if stack is None:
         return ()
-    storage.remove_abandoned_heirs(tx, spec, _list_services(tx, stack), pruned)
-    services, declared = _list_services(tx, stack), {item.name for item in spec.services}
+    storage.remove_abandoned_heirs(tx, spec, list_services(tx, stack.id), pruned)
+    services, declared = list_services(tx, stack.id), {item.name for item in spec.services}
     dropped = [service for service in services if service.name not in declared]
     heirs = storage.apply_renames(tx, spec, storage.find_renames(tx, spec, dropped), pruned)
     handovers = _with_delays(spec, _Planner(tx, services, spec, pruned, heirs).plan())
@@ -70,7 +71,7 @@ def plan_rollback(
     Returns:
         The `pruned` services that must keep serving until their successors are ready.
     """
-    services = _list_services(tx, stack)
+    services = list_services(tx, stack.id)
     storage.return_locations(tx, spec, [service for service in services if service.name in pruned])
     planned = _Planner(tx, services, spec, pruned, {}).plan()
     services = [service for service in services if not is_handover_of(service, others)]
@@ -89,10 +90,6 @@ def plan_rollback(
         handovers[service.name] = handover
     _write(tx, services, handovers)
     return handovers.keys() & set(pruned)
-
-
-def _list_services(tx: Transaction, stack: Stack) -> list[Service]:
-    return [row for row in tx.all(Service) if row.stack_id == stack.id and not row.is_removing]
 
 
 def _write(

@@ -16,6 +16,7 @@ from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
 # A Docker client's deploy has a row for each service, and one command must be able to delete all.
 HISTORY_ROWS_LIMIT = 250
@@ -88,10 +89,10 @@ def discard(tx: Transaction, release: Release) -> None:
     save(tx, replace(as_committed(release, tx.now_ns), predecessor=0))
 
 
-def discard_all(tx: Transaction, stack_id: str) -> None:
-    """Delete the releases of a stack that is being removed."""
-    for release in tx.releases_of(stack_id):
-        tx.remove(Release, release.id)
+def delete_stack(tx: Transaction, stack: Stack) -> None:
+    """Delete a stack's row, with its revisions and releases."""
+    for row in (*revisions_of(tx, stack), *tx.releases_of(stack.id), stack):
+        tx.remove(type(row), row.id)
 
 
 def pause(tx: Transaction, release: Release, message: Text) -> None:

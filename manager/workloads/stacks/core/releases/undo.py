@@ -15,7 +15,7 @@ from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import step_jobs
 from skep.domain.revisions import by_name, is_same_definition
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.modes import with_replicas
@@ -187,8 +187,7 @@ def _list_rivals(
     view: View, stack: Stack, changes: Mapping[str, SpecChange], history: Sequence[StackRevision]
 ) -> Iterator[str]:
     """Describe the storage and traffic of restored services that other services have taken."""
-    rows = (row for row in view.all(Service) if row.stack_id == stack.id and not row.is_removing)
-    specs = (*stack.spec.services, *(row.spec for row in rows))
+    specs = (*stack.spec.services, *(row.spec for row in records.list_services(view, stack.id)))
     others = list(dict.fromkeys(spec for spec in specs if spec.name not in changes))
     deployed = [by_name(row.spec.services) for row in history]
 
