@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 
 from skep.domain.base import replace
 from skep.domain.exposure import get_declared, list_takers
@@ -19,6 +19,7 @@ from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover import storage
+from skep.manager.workloads.stacks.core.releases.records import list_services
 
 # Per service and network. Each rename adds the address that clients may have resolved before it.
 VIPS_LIMIT = 8
@@ -28,32 +29,20 @@ def advance_handovers(
     tx: Transaction, stack: Stack, checker: DependencyChecker, others: Set[str]
 ) -> None:
     """Take the next step of a stack's handovers, except those of the `others`."""
-    predecessors = [row for row in _list_predecessors(tx, stack) if not is_handover_of(row, others)]
-    crowded = _find_crowded(tx, predecessors)
-    for name in [old.name for old in predecessors]:
-        # An earlier step may have written to the row, because it is also a successor.
-        old = tx.named(Service, name)
-        assert old is not None, name
+    crowded = _find_crowded(tx, _list_predecessors(tx, stack, others))
+    for old in _list_predecessors(tx, stack, others):
         _advance(tx, old, checker, crowded)
-        checker.invalidate(name)
-    for task in (task for tasks in crowded.values() for task in tasks):
-        # Its replacement is only prepared, and may therefore use the predecessor's resources.
-        if not checker.is_rollback and _is_stop_first(tx, predecessors, task.service_name):
-            stop_task(tx, task, "it does not fit next to its predecessor", remove=True)
+        checker.invalidate(old.name)
 
 
-def finish_handovers(tx: Transaction, stack: Stack, others: Set[str] = frozenset()) -> None:
+def finish_handovers(tx: Transaction, stack: Stack, others: Set[str]) -> None:
     """End a stack's handovers, because its update or rollback has completed.
 
     The handovers of the `others` continue, because they belong to unfinished deploys.
     """
     declared = {spec.name for spec in stack.spec.services}
-    predecessors = (old for old in _list_predecessors(tx, stack) if not is_handover_of(old, others))
-    for name in [old.name for old in predecessors]:
-        old = tx.named(Service, name)
-        assert old is not None, name
-        assert old.handover is not None, name
-        if old.handover.is_pruned and name not in declared:
+    for old in _list_predecessors(tx, stack, others):
+        if old.handover and old.handover.is_pruned and old.name not in declared:
             retire(tx, old)
         else:
             _pass_on_claims(tx, old)
@@ -86,9 +75,12 @@ def is_awaited(view: View, service: Service) -> bool:
     )
 
 
-def _list_predecessors(view: View, stack: Stack) -> list[Service]:
-    rows = (row for row in view.all(Service) if row.handover and row.stack_id == stack.id)
-    return [row for row in rows if not row.is_removing]
+def _list_predecessors(view: View, stack: Stack, others: Set[str]) -> Iterator[Service]:
+    for name in [row.name for row in list_services(view, stack.id) if row.handover]:
+        # An earlier step may have written to the row, because it is also a successor.
+        old = view.named(Service, name)
+        if old is not None and not is_handover_of(old, others):
+            yield old
 
 
 def _advance(
@@ -106,6 +98,9 @@ def _advance(
             for new in handover.successors
         )
         tx.update(replace(old, handover=replace(handover, successors=tuple(changed))))
+        for task in (task for new in successors for task in crowded.get(new.name, ())):
+            # Its replacement is only prepared, and may therefore use the predecessor's resources.
+            stop_task(tx, task, "it does not fit next to its predecessor", remove=True)
         return
     is_stop_first = any(new.is_stop_first for new in successors)
     is_switched = _should_switch(tx, old, successors, checker)
@@ -207,7 +202,7 @@ def _list_new_tasks(view: View, service: Service) -> list[Task]:
     return [task for task in tasks if task.is_wanted and task.revision == service.task_revision]
 
 
-def _find_crowded(view: View, predecessors: Sequence[Service]) -> dict[str, list[Task]]:
+def _find_crowded(view: View, predecessors: Iterable[Service]) -> dict[str, list[Task]]:
     """Return the tasks of each successor that fits only in the place of its predecessors."""
     by_successor: dict[str, list[Service]] = {}
     for old in predecessors:
@@ -228,16 +223,6 @@ def _find_crowded(view: View, predecessors: Sequence[Service]) -> dict[str, list
         if any(has_capacity(view, node, tasks[0], instead_of=ids) for node in nodes):
             crowded[name] = tasks
     return crowded
-
-
-def _is_stop_first(view: View, predecessors: Sequence[Service], name: str) -> bool:
-    rows = filter(None, (view.get(Service, old.id) for old in predecessors))
-    return any(
-        new.name == name and new.is_stop_first
-        for old in rows
-        if old.handover and old.handover.is_pruned
-        for new in old.handover.successors
-    )
 
 
 def _pass_on_claims(tx: Transaction, old: Service) -> None:
@@ -264,9 +249,8 @@ def _pass_on_vips(tx: Transaction, old: Service) -> Service:
     has_served = any(task.healthy_at_ns for task in tx.tasks_of_service(old.id))
     aliases = {*handover.released.aliases, *(handover.withheld.aliases if has_served else ())}
     aliases.update((use.network, old.name) for use in old.spec.task.networks)
-    for new in tuple(tx.all(Service)) if aliases else ():
-        is_leaving = new.is_removing or (new.handover is not None and new.handover.is_pruned)
-        if new.id == old.id or new.stack_id != old.stack_id or is_leaving:
+    for new in list_services(tx, old.stack_id or "") if aliases else ():
+        if new.id == old.id or (new.handover is not None and new.handover.is_pruned):
             continue
         uses = new.spec.task.networks
         networks = {u.network for u in uses if any((u.network, a) in aliases for a in u.aliases)}

@@ -12,7 +12,7 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
-from skep.domain.rows.objects import AnonymousMount, Service, Volume
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec, UpdateOrder
@@ -117,7 +117,8 @@ def return_locations(tx: Transaction, stack: StackSpec, dropped: Sequence[Servic
         for new in stack.services:
             if _may_succeed(tx, new, old) and write_same_storage(old.spec, new):
                 for volume in [row for row in tx.all(Volume) if writes_to_any(new, (row.name,))]:
-                    _copy_missing_locations(tx, volume, old.name, new.name)
+                    if (changed := ledger.inherit(volume, old.name, new.name)) != volume:
+                        tx.update(changed)
 
 
 def must_return_storage(view: View, stack: StackSpec, old: Service) -> bool:
@@ -152,21 +153,9 @@ def reclaim_volumes(tx: Transaction, stack: StackSpec) -> None:
         names = (name for name in reversed(mount.former_services) if name in declared)
         name = next(names, "")
         if name and (name, mount.target) not in owned and tx.named(Service, name) is None:
-            tx.update(_pass_to(volume, mount, name))
+            passed = replace(mount, services=(*mount.services, name)[-_NAMES_LIMIT:])
+            tx.update(replace(ledger.inherit(volume, mount.services[-1], name), anonymous=passed))
             owned.add((name, mount.target))
-
-
-def _pass_to(volume: Volume, mount: AnonymousMount, name: str) -> Volume:
-    """Add a service to an anonymous volume's owners, with the locations of the latest one."""
-    volume = ledger.inherit(volume, mount.services[-1], name)
-    return replace(
-        volume, anonymous=replace(mount, services=(*mount.services, name)[-_NAMES_LIMIT:])
-    )
-
-
-def _copy_missing_locations(tx: Transaction, volume: Volume, source: str, target: str) -> None:
-    if (changed := ledger.inherit(volume, source, target)) != volume:
-        tx.update(changed)
 
 
 def may_give_up_storage(old: Service, target: ServiceSpec | None) -> bool:
