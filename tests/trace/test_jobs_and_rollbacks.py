@@ -110,7 +110,7 @@ def test_change_during_rollback_does_not_start_run(stage: Stage) -> None:
     finish(stage)
 
     def write(tx: Transaction) -> Service:
-        return revisions.change(tx, stage.service(), migration(2), start_run=False)
+        return revisions.change(tx, stage.service(), migration(2), is_rollback=True)
 
     assert stage.store.commit(write).spec == migration(2)
     stage.run()

@@ -9,13 +9,12 @@ import hashlib
 from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.releases import release_identity, with_preserved_fields
+from skep.domain.releases import is_same_version
 from skep.domain.rows.analysis import CanaryAnalysis, DependentsTally
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.canary import BUCKETS, FULL_SHARE
-from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -133,7 +132,7 @@ def _start(tx: Transaction, service: Service, status: UpdateStatus) -> CanarySta
     if not spec.canary.is_enabled or not (spec.replicas or spec.autoscale):
         return None
     base = tx.get(Revision, revision_id(service.id, status.base_revision))
-    if base is None or _is_restart(base.spec, spec):
+    if base is None or is_same_version(base.spec, spec):
         return None
 
     def rank(bucket: int) -> bytes:
@@ -146,10 +145,6 @@ def _start(tx: Transaction, service: Service, status: UpdateStatus) -> CanarySta
         since_ns=tx.now_ns,
         bucket_order=tuple(sorted(range(BUCKETS), key=rank)),
     )
-
-
-def _is_restart(old: ServiceSpec, new: ServiceSpec) -> bool:
-    return release_identity(with_preserved_fields(old, new)) == release_identity(new)
 
 
 def _find_retired(

@@ -14,7 +14,7 @@ from skep.domain.exposure import address_of
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.principal import Principal
 from skep.domain.releases import release_identity
-from skep.domain.revisions import is_same_definition, is_same_release
+from skep.domain.revisions import by_name, is_same_definition, is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -63,31 +63,29 @@ def create(tx: Transaction, service: Service, release: int = 0) -> Service:
     return service
 
 
-def change(  # noqa: PLR0913 - independent options
+def change(
     tx: Transaction,
     service: Service,
     spec: ServiceSpec,
     *,
-    start_run: bool = True,
     is_rollback: bool = False,
     release: int = 0,
 ) -> Service:
     """Apply a new spec to a service and return the updated service.
 
     An identical spec changes nothing, except that it resumes a paused update and starts a stopped
-    service. A job starts a run with the new spec unless `start_run` is false, as it is during a
-    rollback. A spec that differs only in its replica count scales the service, without a revision.
-    With `is_rollback`, the spec is not released as a canary. `release` is the number of the stack
-    revision that the change applies, if any; see `numbering`.
+    service. A spec that differs only in its replica count scales the service, without a revision.
+    With `is_rollback`, a job starts no run, and the spec is not released as a canary. `release` is
+    the number of the stack revision that the change applies, if any; see `numbering`.
     """
     status = service.update
     if spec == service.spec:
-        if service.is_stopped and (start_run or (status is not None and status.state.is_paused)):
+        if service.is_stopped and (not is_rollback or (status and status.state.is_paused)):
             service = as_started(service, tx.now_ns)
             tx.update(service)
         if status is None or not status.state.is_paused:
             return service
-        resumed = replace(service, update=_new_update_status(tx, service))
+        resumed = replace(service, update=_new_update_status(tx, service, service))
         resumed = canary_status.after_change(tx, service, resumed, is_rollback=is_rollback)
         tx.update(resumed)
         return resumed
@@ -104,7 +102,7 @@ def change(  # noqa: PLR0913 - independent options
         changed = replace(changed, update=_status_after(tx, service, changed))
         changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
     tasks = tx.tasks_of_service(service.id)
-    changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=start_run)
+    changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=not is_rollback)
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     if not is_scaling:
@@ -461,20 +459,16 @@ def _retries_canary(view: View, old: Service, new: Service) -> bool:
 def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus | None:
     """Return the update status for a service with a new spec."""
     status = old.update
-    if new.task_revision != old.task_revision:
-        return _new_update_status(tx, new, before=old)
-    if status is None or not (status.state.is_on_trial or status.state.is_paused):
+    is_resumed = status and status.state.is_paused and not _is_operational(old.spec, new.spec)
+    if is_resumed or new.task_revision != old.task_revision:
+        return _new_update_status(tx, old, new)
+    if status is None or not status.state.is_on_trial:
         return status
-    if status.state.is_paused and not _is_operational(old.spec, new.spec):
-        return _new_update_status(tx, new, before=old)
-    if status.state.is_on_trial:
-        # The tasks are the same, though there may be more of them, so the update in progress
-        # continues.
-        status = replace(status, revision=new.revision)
-        if new.spec.update == old.spec.update:
-            return status
-        return _with_resolved_policy(tx, new, replace(status, policy=new.spec.update), new.spec)
-    return status
+    # The tasks are the same, though there may be more of them, so the update in progress continues.
+    status = replace(status, revision=new.revision)
+    if new.spec.update == old.spec.update:
+        return status
+    return _with_resolved_policy(tx, new, replace(status, policy=new.spec.update), new.spec)
 
 
 def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -489,14 +483,12 @@ def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
     return replace(old, task=same, replicas=new.replicas) == new
 
 
-def _new_update_status(
-    tx: Transaction, service: Service, before: Service | None = None
-) -> UpdateStatus:
+def _new_update_status(tx: Transaction, old: Service, service: Service) -> UpdateStatus:
     """Build the status of a new update, which rolls back to the last fully released revision."""
     new_status = UpdateStatus(
         state=UpdateState.UPDATING,
         revision=service.revision,
-        base_revision=(before or service).released_revision,
+        base_revision=old.released_revision,
         policy=service.spec.update,
         started_at_ns=tx.now_ns,
         message="update in progress",
@@ -539,8 +531,7 @@ def _add_revision(  # noqa: PLR0913 - the fields of the row
     is_rollback: bool = False,
 ) -> None:
     if old is not None:
-        is_restored = is_rollback or restored is not None
-        shipments.ship_changes(tx, old, service.spec, is_rollback=is_restored)
+        shipments.ship_changes(tx, old, service.spec, is_rollback=is_rollback)
     principal = derive_principal(tx, service, service.spec)
     if restored is not None:
         principal = principal.limited_by(restored.principal)
@@ -572,14 +563,8 @@ def _find_spec_author(tx: Transaction, service: Service, principal: Principal) -
     stack = tx.get(Stack, service.stack_id or "")
     current = stack and tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     # The service's history may be gone, and then only the stack's remembers its deployers.
-    is_restored = (
-        current
-        and current.restores
-        and any(
-            spec.name == service.name and is_same_definition(spec, service.spec)
-            for spec in current.spec.services
-        )
-    )
+    restored = by_name(current.spec.services if current and current.restores else ())
+    is_restored = (spec := restored.get(service.name)) and is_same_definition(spec, service.spec)
     return principal if is_restored else identify_user(tx, caller_principal(tx.caller))
 
 

@@ -328,14 +328,10 @@ def change_service(  # noqa: PLR0913 - independent options
     spec: ServiceSpec,
     field: str = "spec",
     *,
-    start_run: bool = True,
+    is_rollback: bool = False,
     release: int = 0,
 ) -> Service:
-    """Store a new spec for a service.
-
-    An identical spec changes nothing, except that it resumes a paused update. For a job,
-    `start_run` also starts a run. It is false for a rollback. `release` is the number of the stack
-    revision that the change applies, if any.
+    """Check and store a new spec for a service; see `revisions.change`.
 
     Raises:
         CallError: The service is being removed, or the spec changes its mode.
@@ -350,9 +346,7 @@ def change_service(  # noqa: PLR0913 - independent options
             f"{field}.mode",
         )
     check_writers(tx, service, spec, field)
-    changed = revisions.change(
-        tx, service, spec, start_run=start_run, is_rollback=not start_run, release=release
-    )
+    changed = revisions.change(tx, service, spec, is_rollback=is_rollback, release=release)
     check_release(tx, service, changed, field)
     return changed
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial
 
@@ -21,7 +21,7 @@ from skep.domain.releases import (
     with_preserved_fields,
     with_releases_of,
 )
-from skep.domain.revisions import is_same_release
+from skep.domain.revisions import by_name, is_same_release
 from skep.domain.rows.auto_updates import is_image_update
 from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.rows.nodes import Node
@@ -81,6 +81,8 @@ from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
 from skep.manager.workloads.stacks.core.releases.downgrades import reject_downgrades
 from skep.manager.workloads.stacks.core.releases.opening import DeployOpening
 from skep.manager.workloads.stacks.core.releases.records import list_services
+
+_Specs = Mapping[str, ServiceSpec | None]
 
 
 def deploy_stack(
@@ -148,7 +150,6 @@ class _Deploy:
         self._request = replace(request, spec=spec)
         self._specs = {f"spec.services[{index}]": item for index, item in enumerate(spec.services)}
         self._written = {at: s for at, s in self._specs.items() if scope.is_written(s.name)}
-        self._applied = {item.name for item in self._written.values()}
         existing = {row.name for row in (list_services(tx, old.id) if old else ())}
         self._orphans = sorted(existing - {item.name for item in spec.services})
         self._opening = DeployOpening(tx, old, self._request, scope)
@@ -249,32 +250,74 @@ class _Deploy:
 
     def release(self, stack: Stack) -> DeployStackResponse:
         """Write the services, open the release, and return what becomes of each service."""
-        tx, request, removed, applied = self._tx, self._request, self._removed, self._applied
-        writer = _ServiceWriter(tx, stack, request, self._new_id, self._opening.waiting)
-        results = [writer.try_write(spec, field) for field, spec in self._written.items()]
-        writer.update_partners(skipped={*applied, *removed})
-        evidence_notes = warn_of_missing_evidence(tx, writer.updated)
-        notes = self._opening.open(stack, writer.before, removed) if all(results) else ()
-        others = self._opening.list_continued() if _is_revised(tx, stack) else ()
-        return DeployStackResponse(
-            stack=stack,
-            evidence_notes=evidence_notes,
-            spec_notes=notes
-            + list_consequences(tx, writer.old)
-            + auto_updates.list_notes(tx, stack.id, writer.old),
-            created=tuple(writer.created),
-            updated=tuple(writer.updated),
-            unchanged=tuple(writer.unchanged),
+        tx, request, removed = self._tx, self._request, self._removed
+        rows = {spec.name: tx.named(Service, spec.name) for spec in self._written.values()}
+        written: dict[str, bool] = {}
+        for field, spec in self._written.items():
+            with rejections.attempt(tx):
+                written[spec.name] = self._write_service(stack, spec, field)
+        before = {name: rows[name] for name, is_changed in written.items() if is_changed}
+        for service in filter(None, (tx.named(Service, name) for name in before)):
+            groups.scale_partners(tx, service, {*rows, *removed})
+            start_owners(tx, service)
+        stored = tx.base.get(Stack, stack.id)
+        is_revised = stored is None or stored.revision != stack.revision
+        old = {name: row and row.spec for name, row in rows.items() if name in written}
+        response = self._describe_services(stack, old, before, is_revised=is_revised)
+        notes = self._opening.open(stack, before, removed) if len(written) == len(rows) else ()
+        notes += list_consequences(tx, old) + auto_updates.list_notes(tx, stack.id, old)
+        others = self._opening.list_continued() if is_revised else ()
+        return replace(
+            response,
+            spec_notes=notes,
             removed=tuple(name for name in removed if name not in others),
             retained=tuple(sorted({*self._orphans} - {*removed, *request.spec.omitted})),
-            scaled_down=tuple(writer.scaled_down),
-            retained_jobs=tuple(writer.retained_jobs),
         )
 
+    def _write_service(self, stack: Stack, spec: ServiceSpec, field: str) -> bool:
+        """Create or update a service, and return whether that has changed it."""
+        tx, is_rollback, number = self._tx, self._request.rollback, stack.revision
+        service = tx.named(Service, spec.name)
+        is_skipped = service is None and is_rollback and spec.runs_on_deploy
+        if is_skipped or spec.name in self._opening.waiting:
+            return False
+        if service is None:
+            add_service(tx, spec, self._new_id, stack.id, field, release=number)
+            return True
+        check_in_stack(service, stack, field)
+        changed = change_service(tx, service, spec, field, is_rollback=is_rollback, release=number)
+        if changed is not service:
+            return True
+        tasks = tx.tasks_of_service(service.id)
+        retry = None if is_rollback else retry_job(service, tx.now_ns, tasks)
+        # The file may now declare the count that the service was scaled to.
+        if (changed := retry or with_writers(tx, service)) is not service:
+            tx.update(changed)
+        return retry is not None
 
-def _is_revised(tx: Transaction, stack: Stack) -> bool:
-    old = tx.base.get(Stack, stack.id)
-    return old is None or old.revision != stack.revision
+    def _describe_services(
+        self, stack: Stack, old: _Specs, changed: Container[str], *, is_revised: bool
+    ) -> DeployStackResponse:
+        """Return the outcome of each written service. The `old` spec of a new one is None."""
+        specs, waiting = by_name(self._written.values()), self._opening.waiting
+        # Repeating a deploy that is still in progress waits for its remaining changes.
+        due = [name for name in old if name in changed or (name in waiting and not is_revised)]
+        jobs = (name for name in old if self._request.rollback and specs[name].runs_on_deploy)
+        retained = tuple(n for n in jobs if n in changed or not (old[n] or n in waiting))
+        updated = tuple(name for name in due if old[name])
+        return DeployStackResponse(
+            stack=stack,
+            evidence_notes=warn_of_missing_evidence(self._tx, updated),
+            created=tuple(name for name in due if not old[name]),
+            updated=updated,
+            unchanged=tuple(name for name in old if name not in due and name not in retained),
+            scaled_down=tuple(
+                ScaledDown(name=name, before=spec.replicas, after=specs[name].replicas)
+                for name, spec in old.items()
+                if spec and name in changed and specs[name].replicas < spec.replicas
+            ),
+            retained_jobs=retained,
+        )
 
 
 def _mark_abandoned_images(
@@ -286,94 +329,6 @@ def _mark_abandoned_images(
     abandoned = (*old.spec.services, *(service.spec for service in live if service))
     failure = f"revision {old.revision} was rolled back"
     failed_images.mark_failed(tx, old.name, abandoned, restored.services, failure)
-
-
-class _ServiceWriter:
-    """Writes the services of a stack and records the outcome for each.
-
-    `before` maps each changed service to its previous row, or to None if it is new. `old`
-    does the same for the spec of every service.
-    """
-
-    def __init__(
-        self,
-        tx: Transaction,
-        stack: Stack,
-        request: DeployStackRequest,
-        new_id: NewId,
-        waiting: Container[str],
-    ) -> None:
-        self.before: dict[str, Service | None] = {}
-        self.old: dict[str, ServiceSpec | None] = {}
-        self.created: list[str] = []
-        self.updated: list[str] = []
-        self.unchanged: list[str] = []
-        self.retained_jobs: list[str] = []
-        self.scaled_down: list[ScaledDown] = []
-        self._tx = tx
-        self._stack = stack
-        self._new_id = new_id
-        self._is_rollback = request.rollback
-        self._waiting = waiting
-
-    def try_write(self, spec: ServiceSpec, field: str) -> bool:
-        """Create or update a service. Return False if an error was collected instead."""
-        with rejections.attempt(self._tx):
-            self._write(spec, field)
-            return True
-        del self.old[spec.name]
-        return False
-
-    def update_partners(self, skipped: Container[str]) -> None:
-        """Scale and start the services outside the deploy that the written services need."""
-        for service in filter(None, (self._tx.named(Service, name) for name in self.before)):
-            groups.scale_partners(self._tx, service, skipped)
-            start_owners(self._tx, service)
-
-    def _write(self, spec: ServiceSpec, field: str) -> None:
-        service = self._tx.named(Service, spec.name)
-        self.old[spec.name] = None if service is None else service.spec
-        if spec.name in self._waiting and _is_revised(self._tx, self._stack):
-            self.unchanged.append(spec.name)  # Its change belongs to another release.
-        elif spec.name in self._waiting:
-            # This repeats a deploy that is still in progress, so just wait for it.
-            (self.created if service is None else self.updated).append(spec.name)
-        elif service is None and self._is_rollback and spec.runs_on_deploy:
-            self.retained_jobs.append(spec.name)
-        elif service is None:
-            add_service(
-                self._tx, spec, self._new_id, self._stack.id, field, release=self._stack.revision
-            )
-            self.before[spec.name] = None
-            self.created.append(spec.name)
-        else:
-            self._change(service, spec, field)
-
-    def _change(self, service: Service, spec: ServiceSpec, field: str) -> None:
-        check_in_stack(service, self._stack, field)
-        if spec.replicas < service.spec.replicas:
-            self.scaled_down.append(
-                ScaledDown(name=spec.name, before=service.spec.replicas, after=spec.replicas)
-            )
-        is_run = not self._is_rollback
-        changed = change_service(
-            self._tx, service, spec, field, start_run=is_run, release=self._stack.revision
-        )
-        if not is_run and changed is not service and spec.runs_on_deploy:
-            self.retained_jobs.append(spec.name)
-        if is_run and changed is service:
-            tasks = self._tx.tasks_of_service(service.id)
-            if (retry := retry_job(service, self._tx.now_ns, tasks)) is not None:
-                self._tx.update(retry)
-                changed = retry
-        if changed is service:
-            self.unchanged.append(spec.name)
-            # The file may now declare the count that the service was scaled to.
-            if (declared := with_writers(self._tx, service)) is not service:
-                self._tx.update(declared)
-        else:
-            self.before[spec.name] = service
-            self.updated.append(spec.name)
 
 
 def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
