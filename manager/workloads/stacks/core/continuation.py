@@ -109,7 +109,7 @@ def _fail_release(tx: Transaction, release: Release, name: str, reason: Text) ->
     """
     step = Transaction(tx, tx.now_ns)
     step.caller = tx.caller or act_for(step, release.status.author)
-    _take_step(step, release, partial(rollback.fail, name=name, reason=reason))
+    _take_step(step, release, lambda scoped, *_: rollback.fail(scoped, release, name, reason))
     if tx.caller is None or is_allowed(step):
         tx.caller = step.caller
         tx.merge(step)
@@ -161,10 +161,7 @@ def _pause(tx: Transaction, release: Release, denied: Transaction, denial: str) 
         records.pause(tx, release, status.message + f"; the rollback is paused because {reason}")
     elif tx.get(Release, latest.id) is None:
         # The step has opened a rollback, which knows the failure.
-        release = records.with_status(
-            release, failed=latest.status.failed, reason=latest.status.reason
-        )
-        rollback.record(tx, records.get_stack(tx, release.stack_id), release)
-        rollback.pause(tx, release, f"its rollback is not allowed: {denial}")
+        obstacle = f"its rollback is not allowed: {denial}"
+        rollback.fail(tx, release, latest.status.failed, latest.status.reason, obstacle)
     else:
         records.pause(tx, records.with_status(release, reason=reason), f"paused because {reason}")

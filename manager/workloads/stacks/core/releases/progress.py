@@ -59,7 +59,7 @@ def _continue_update(
     tx: Transaction, stack: Stack, release: Release, checker: DependencyChecker, new_id: NewId
 ) -> int | None:
     if failure := checker.failure():
-        rollback.fail(tx, stack, release, *failure)
+        rollback.fail(tx, release, *failure)
         return None
     status, changes, applied = release.status, [], 0
     for change in status.services:
@@ -69,7 +69,7 @@ def _continue_update(
             change = replace(change, message=reason)
             if not reason:
                 if problem := apply_change(tx, stack, release, change, new_id):
-                    rollback.fail(tx, stack, release, change.name, problem)
+                    rollback.fail(tx, release, change.name, problem)
                     return None
                 if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
                     revisions.ignore_budget(tx, row)

@@ -55,20 +55,22 @@ from skep.manager.workloads.stacks.core.handover.steps import is_awaited
 from skep.manager.workloads.stacks.core.releases import records, undo
 
 
-def fail(tx: Transaction, stack: Stack, release: Release, name: str, reason: Text) -> None:
-    """Roll back or pause a release, because service `name` has failed."""
+def fail(tx: Transaction, release: Release, name: str, reason: Text, obstacle: str = "") -> None:
+    """Roll back or pause a release whose service has failed. An `obstacle` prevents a rollback."""
     if release.kind is ReleaseKind.RESTART:
         # The service's own status reports the failure.
         records.discard(tx, release)
         return
-    service = tx.named(Service, name)
+    stack, service = records.get_stack(tx, release.stack_id), tx.named(Service, name)
     is_aborted = service is not None and (service.canary or service).is_aborted_by_user
     release = records.with_status(release, failed=name, reason=reason, is_aborted=is_aborted)
-    record(tx, stack, release)
-    if is_due(tx, release, name):
-        _Rollback(tx, stack, release).start_or_pause()
+    _record(tx, stack, release)
+    if not is_due(tx, release, name):
+        _pause(tx, release)
+    elif obstacle:
+        _pause(tx, release, obstacle)
     else:
-        pause(tx, release)
+        _Rollback(tx, stack, release).start_or_pause()
 
 
 def is_due(view: View, release: Release, name: str) -> bool:
@@ -86,7 +88,7 @@ def is_due(view: View, release: Release, name: str) -> bool:
     )
 
 
-def record(tx: Transaction, stack: Stack, release: Release) -> None:
+def _record(tx: Transaction, stack: Stack, release: Release) -> None:
     """Record the failure in a release's status in the history, and in the images that it added."""
     if release.predecessor or release.number != release.status.base_revision:
         record_failure(tx, stack, failure(release.status), number=release.number)
@@ -97,7 +99,7 @@ def record(tx: Transaction, stack: Stack, release: Release) -> None:
     failed_images.mark_failed(tx, stack.name, new, good, f"revision {release.number} failed")
 
 
-def pause(tx: Transaction, release: Release, obstacle: str = "") -> None:
+def _pause(tx: Transaction, release: Release, obstacle: str = "") -> None:
     """Pause a release that has failed. `obstacle` is what prevents its rollback, if anything."""
     if obstacle:
         reason = release.status.reason + f"; not rolled back because {obstacle}"
@@ -159,7 +161,7 @@ class _Rollback:
         if is_useful and not obstacle:
             self._start(failed)
         else:
-            pause(tx, failed, obstacle)
+            _pause(tx, failed, obstacle)
             record_partial(tx, failed, failed.status.partial)
 
     def _describe_retained(self) -> PartialRollback:
@@ -199,11 +201,8 @@ class _Rollback:
         return ""
 
     def _start(self, failed: Release) -> None:
-        tx, restoration, number = (
-            self._tx,
-            self._restoration,
-            next_stack_number(self._tx, self._stack),
-        )
+        tx, restoration = self._tx, self._restoration
+        number = next_stack_number(tx, self._stack)
         status = replace(
             failed.status,
             state=UpdateState.ROLLBACK_STARTED,
@@ -361,12 +360,8 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
         act_for(tx, "" if current is None else current.author)
         audit_deferred(tx, "AutomaticRollback", service.name)
     first = tx.get(Revision, revision_id(service.id, service.task_revision))
-    target = _with_count(
-        tx,
-        service,
-        target,
-        (first if first and first.number > target.number else service).spec.replicas,
-    )
+    released = first if first and first.number > target.number else service
+    target = _with_count(tx, service, target, released.spec.replicas)
     is_abort = service.canary is not None and service.canary.phase.keeps_stable
     _restore(
         tx, service, target, f"update rolled back{':' if is_abort else ' due to'} " + status.reason

@@ -171,16 +171,11 @@ def _apply_failure_action(
     watch, name, action = release.watch, service.name, service.spec.update.failure_action
     assert watch is not None, release.id
     is_optional = name in optional_dependencies(stack.spec.dependencies)
-    is_pausing = action is FailureAction.PAUSE or release.status.keep_on_failure
     if action is FailureAction.CONTINUE or is_optional or not watch.can_act:
         record_failure(tx, stack, reason, is_fatal=False, number=release.number)
         _save(tx, release, services=tuple(other for other in watch.services if other != name))
-    elif not is_pausing and (obstacle := _find_obstacle(tx, stack, release)):
-        release = records.with_status(release, failed=name, reason=reason)
-        rollback.record(tx, stack, release)
-        rollback.pause(tx, release, obstacle)
     else:
-        rollback.fail(tx, stack, release, name, reason)
+        rollback.fail(tx, release, name, reason, _find_obstacle(tx, stack, release))
 
 
 def _find_obstacle(view: View, stack: Stack, release: Release) -> str:

@@ -41,7 +41,7 @@ def fail_release(tx: Transaction, stack: str, service: str, reason: str = "unhea
     """Fail the stack's latest open release because of a service."""
     row = tx.named(Stack, stack)
     assert row is not None
-    rollback.fail(tx, row, records.list_open(tx, row.id)[0], service, reason)
+    rollback.fail(tx, records.list_open(tx, row.id)[0], service, reason)
 
 
 class MemoryStore:
