@@ -164,12 +164,8 @@ def _health_check_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterato
     alive = [task for task in tasks if not task.is_terminal]
     if any(task.status.has_image_check for task in alive):
         return
-    is_known = spec.task.engine == PROCESS or any(map(_is_started, alive))
+    is_known = spec.task.engine == PROCESS or any(task.status.is_up for task in alive)
     yield Obstacle("no health check", "add 'healthcheck'" + ("" if is_known else UNLESS_IMAGES))
-
-
-def _is_started(task: Task) -> bool:
-    return task.status.is_up
 
 
 def _storage_obstacles(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:

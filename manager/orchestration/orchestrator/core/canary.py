@@ -113,7 +113,7 @@ def _build_track(snapshot: Snapshot, slots: Mapping[int, Slot], numbers: Sequenc
 
 
 def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
-    """Update the status of a release from its canary track, or request a rollback."""
+    """Update the status of a release from its canary track, or report its failure."""
     status, canary = snapshot.service.update, snapshot.service.canary
     assert status is not None, snapshot.service
     assert canary is not None, snapshot.service

@@ -5,7 +5,7 @@ Tasks are replaced a few slots at a time until all slots have the target revisio
 restarting or moving individual tasks. Each call:
 
 1. Determines the progress of each slot (`progress`).
-2. Records failed slots, and pauses or rolls back if there are too many.
+2. Records failed slots, and pauses if there are too many.
 3. Records whether the new revision has proven healthy.
 4. Updates as many additional slots as the policy allows.
 5. Returns the final status once every slot is updated.
@@ -91,7 +91,8 @@ def advance_update(
     if not status.state.is_active:
         return _update_late_slots(snapshot, status, slots, plan)
     updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
-    if _must_await_dependency(snapshot, status, updates):
+    is_pending = status.state.is_rollback and any(u.phase is Phase.OUTDATED for u in updates)
+    if is_pending and snapshot.awaits_restored_dependency():
         return _await_dependency(snapshot, updates, plan)
     status = _with_failures(snapshot, status, updates)
     if _has_failed(status, updates, count):
@@ -113,14 +114,6 @@ def advance_update(
     }
     handled = frozenset(changed | waiting)
     return UpdateStep(handled, _completed_status(snapshot, status) if is_complete else None)
-
-
-def _must_await_dependency(
-    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
-) -> bool:
-    """Return whether a rollback has tasks to replace, but a dependency must be restored first."""
-    is_pending = any(update.phase is Phase.OUTDATED for update in updates)
-    return status.state.is_rollback and is_pending and snapshot.awaits_restored_dependency()
 
 
 def _await_dependency(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> UpdateStep:
@@ -151,12 +144,7 @@ def _with_failures(
     # A dependent keeps a slot that has no instance at the moment.
     present.update(() if snapshot.membership is None else snapshot.membership.root_slots)
     failed = {update.slot.number for update in updates if update.phase is Phase.FAILED}
-    failed_slots = tuple(sorted(failed | (set(status.failed_slots) & present)))
-    return (
-        status
-        if failed_slots == status.failed_slots
-        else replace(status, failed_slots=failed_slots)
-    )
+    return replace(status, failed_slots=tuple(sorted(failed | ({*status.failed_slots} & present))))
 
 
 def _with_proof(

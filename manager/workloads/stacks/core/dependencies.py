@@ -65,17 +65,18 @@ class DependencyChecker:
         # A deploy must not complete without a service that replaces another.
         self._optional = optional_dependencies(stack.spec.dependencies) - self._successors
         self._dependencies: dict[str, list[Dependency]] = {}
-        self._dependents: dict[str, list[Dependency]] = {}
+        self._awaited: set[str] = set()
+        self._changes = {change.name: change for change in update.services}
         # A deploy does not run a job that has triggers, so nothing waits for such a job.
         triggered = {spec.name for spec in stack.spec.services if spec.schedule is not None}
-        self._groups = GroupOrder(view, stack.spec, {change.name for change in update.services})
+        self._groups = GroupOrder(view, stack.spec, self._changes)
         for dependency in stack.spec.dependencies:
             if dependency.on in triggered or self._groups.is_left_to_nodes(dependency):
                 continue
             self._dependencies.setdefault(dependency.service, []).append(dependency)
-            self._dependents.setdefault(dependency.on, []).append(dependency)
+            if dependency.is_required and self.is_waiting(dependency.service):
+                self._awaited.add(dependency.on)
         self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
-        self._changes = {change.name: change for change in update.services}
         self._overlap = MonitorOverlap(view, stack, update, self.specs)
         self._statuses: dict[str, ServiceView | None] = {}
         # Cached, because each check reads all tasks of a service that may have hundreds of
@@ -224,9 +225,7 @@ class DependencyChecker:
                 continue
             if change.name in self._successors and (status is None or status.service.is_removing):
                 return change.name, "it was removed"
-            if status is None:
-                continue
-            if reason := self._failure_reason(change, status):
+            if status and (reason := self._failure_reason(change, status)):
                 return change.name, reason
         waiting = (change for change in self._update.services if change.is_waiting)
         return next(filter(None, map(self._failed_dependency, waiting)), None)
@@ -256,10 +255,7 @@ class DependencyChecker:
         A service that has a health check, or that other services are waiting for, is not considered
         failed until its deadline.
         """
-        is_awaited = any(
-            dependency.is_required and self.is_waiting(dependency.service)
-            for dependency in self._dependents.get(change.name, ())
-        )
+        is_awaited = change.name in self._awaited
         has_restarts = any(problem.restarts for problem in status.problems)
         is_eligible = not status.service.spec.task.run.startup_checks and not is_awaited
         due_ns = self._timeline.add(max(change.since_ns, self._resumed_at_ns), LOOP_LIMIT_NS)
@@ -293,15 +289,11 @@ class DependencyChecker:
             return True
         if status.phase is not Phase.STARTING or not self._is_up(status):
             return False
-        tasks = self._view.tasks_of_service(status.service.id)
+        tasks = tuple(self._view.tasks_of_service(status.service.id))
         pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
         if status.service.budget_wait:
             # A drain or restart is waiting. Its successors say nothing about this update.
-            serving = {
-                task.slot
-                for task in self._view.tasks_of_service(status.service.id)
-                if is_running(task)
-            }
+            serving = {task.slot for task in tasks if is_running(task)}
             return all(task.slot in serving or _has_no_node(task) for task in pending)
         return bool(pending) and all(map(_has_no_node, pending))
 

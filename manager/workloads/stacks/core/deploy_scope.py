@@ -81,10 +81,11 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
         CallError: The deploy would affect services that it must leave alone, or the rollback is
             not allowed. See also `plan_undo`.
     """
-    spec, stack = partial_deploy.whole_spec(tx, request), tx.named(Stack, request.spec.name)
+    spec, stack = request.spec, tx.named(Stack, request.spec.name)
     if request.partial:
         selected = frozenset(service.name for service in request.spec.services)
-        return DeployScope(spec, partial_deploy.is_checked(tx, stack, request), selected)
+        is_checked = stack is None or any(row.is_checked for row in revisions_of(tx, stack)[:1])
+        return DeployScope(partial_deploy.whole_spec(tx, request), is_checked, selected)
     if stack is None and (request.undo_from or request.rollback_token):
         raise CallError(Code.NOT_FOUND, f"stack {request.spec.name!r} not found")
     if stack is None or not request.rollback:
@@ -108,7 +109,7 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
             f"check its history, and try again: skep history -p {stack.name}"
         )
     for stored in unchecked:
-        _check_unchecked_jobs(tx, stored)
+        _check_unchecked_jobs(tx, stack, stored)
     return scope
 
 
@@ -161,11 +162,7 @@ def _without_digests(stack: StackSpec) -> StackSpec:
     return replace(stack, services=tuple(services))
 
 
-def _has_run(view: View, job: Service, spec: ServiceSpec) -> bool:
-    return any(is_same_definition(row.spec, spec) for row in view.revisions_of(job.id))
-
-
-def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
+def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) -> None:
     """Reject a job spec that has never run and requires admin permissions.
 
     An admin who rolls back to such a spec is not its author, so the admin's permissions do not
@@ -175,13 +172,11 @@ def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
         CallError: The spec is not allowed for a deployer of the stack.
     """
     deployer = permissions.stack_deployer(stack.name)
-    for spec in stack.services:
+    for spec in (spec for spec in restored.services if spec.mode.is_job):
         job = tx.named(Service, spec.name)
-        if job is not None and spec.mode.is_job and not _has_run(tx, job, spec):
+        if job and not any(is_same_definition(row.spec, spec) for row in tx.revisions_of(job.id)):
             permissions.check_service(tx, deployer, job, replace(job, spec=spec))
-        elif job is None and spec.mode.is_job and not spec.runs_on_deploy:
+        elif job is None and not spec.runs_on_deploy:
             # The rollback recreates it, and no revision of the job shows what it has run.
-            row = tx.named(Stack, stack.name)
-            assert row is not None, stack.name
-            new = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=row.id)
+            new = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack.id)
             permissions.check_service(tx, deployer, None, new)

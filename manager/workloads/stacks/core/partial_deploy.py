@@ -10,7 +10,7 @@ from skep.domain.messages.control import DeployStackRequest
 from skep.domain.partial_deploy import merge_services
 from skep.domain.project import contains, display
 from skep.domain.rows.objects import Service
-from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Rejected, relabel_field
 from skep.manager.database.rpc.errors import failed_precondition
@@ -22,14 +22,12 @@ _ITEM = re.compile(r"spec\.(?P<kind>service|network)s\[(?P<index>[0-9]+)\]")
 
 
 def whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
-    """Return the spec that the stack will have after a deploy.
+    """Return the spec that the stack will have after a partial deploy.
 
     Raises:
-        CallError: The deploy is partial, and would affect other services.
+        CallError: The deploy would affect other services.
     """
     part = request.spec
-    if not request.partial:
-        return part
     stack = view.named(Stack, part.name)
     is_preview = request.preview is not None or (stack is not None and stack.preview is not None)
     if request.prune or request.rollback or is_preview:
@@ -58,14 +56,6 @@ def renumber(error: Rejection, whole: StackSpec, part: StackSpec) -> Rejection:
     if isinstance(error, CallError):
         return CallError(error.code, message, {**error.details, "field": new})
     return Rejected(message, field=new)
-
-
-def is_checked(view: View, stack: Stack | None, request: DeployStackRequest) -> bool:
-    """Return whether the specs that a deploy takes over from the stack have been authorized."""
-    if stack is None or not request.partial:
-        return True
-    row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    return row is not None and row.is_checked
 
 
 def _reject_split_paths(view: View, spec: StackSpec, selected: Set[str]) -> None:
