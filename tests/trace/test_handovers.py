@@ -545,7 +545,7 @@ def test_an_unfinished_rename_allows_a_hotfix_but_no_second_rename(
     release("web", 1, 1)
     for api_version in (1, 2):
         release("site", version, api_version)
-        with pytest.raises(CallError, match=r"handover of revision 2;.*skep rollback -p shop"):
+        with pytest.raises(CallError, match=r"handover of revision 2;.*skep why -p shop"):
             release("third", 1, api_version)
     assert [version_of(stage, task) for task in running(stage, "api")] == [2]
     if is_fixed:
