@@ -32,6 +32,7 @@ from skep import __version__  # noqa: E402
 from skep.cli.completion.scripts import SCRIPTS  # noqa: E402
 from skep.cli.parser import command_line  # noqa: E402
 from skep.domain.compatibility import OLDEST_RELEASE, EarlierRelease  # noqa: E402
+from skep.machine import upgrade_check  # noqa: E402
 from tests.support.docs import copy_pages  # noqa: E402
 from tests.support.suite import Unavailable, suite_root, versions  # noqa: E402
 
@@ -96,6 +97,11 @@ case $version in
     exit 1
     ;;
 esac
+# Only managers can read the cluster's state. The environment could select another cluster.
+[ "$1" = upgrade ] && [ -e /etc/skep/manager.json ] || exit 0
+dpkg --compare-versions "$2" lt 0.5~ || exit 0
+env -i HOME=/nonexistent /opt/skep/bin/python3 -BP - >&2 2>/dev/null <<'END' || [ $? != {blocked} ]
+{upgrade_check}END
 """
 # An identity without a format is how the daemons recognize such state, too.
 CHECK_RELEASE = """\
@@ -215,7 +221,11 @@ def make_deb(tree: Path, arch: str, target: Path) -> None:
     shutil.copytree(ROOT / "deploy/package/debian", tree / "DEBIAN")
     unsupported = describe_unsupported_python("$version")
     preinst = PREINST.format(
-        pythons=" | ".join(PYTHONS), unsupported=unsupported, check_release=render_release_check()
+        pythons=" | ".join(PYTHONS),
+        unsupported=unsupported,
+        check_release=render_release_check(),
+        upgrade_check=Path(upgrade_check.__file__).read_text(),
+        blocked=upgrade_check.BLOCKED,
     )
     write(tree / "DEBIAN/preinst", preinst, 0o755)
     # Skip directories, because their sizes differ between file systems.

@@ -15,6 +15,7 @@ from skep.cli.parser.cluster import UpgradeOptions
 from skep.client import Cluster
 from skep.domain.rows.operations import Operation
 from skep.machine.packages import read_package
+from skep.machine.upgrade_check import find_obstacles
 
 _INTERRUPTIONS = (client.Unavailable, client.OutcomeUnknown)
 
@@ -33,6 +34,8 @@ def upgrade(options: UpgradeOptions) -> None:
     packages = {file.arch: file.data for file in files}
 
     async def script(cluster: Cluster) -> None:
+        if obstacles := await find_obstacles(cluster):
+            raise Failure("\n  ".join(("nothing was upgraded:", *obstacles)), Exit.REFUSED)
         started = await cluster.nodes.upgrade(
             releases[0], packages, nodes=options.nodes or None, timeout_s=options.timeout_s
         )
