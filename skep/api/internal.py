@@ -75,13 +75,15 @@ INTERNAL: Mapping[str, str] = {
     "RevisionTally": "latencies by_bucket successes_by_bucket",
     "Revision": "predecessor predecessor_outcome principal spec_author listeners",
     "Stack": (
-        "retired_revision last_deploy host_paths leaving down_revision removed_images failed_images"
+        "retired_revision last_deploy host_paths leaving down_revision removed_images "
+        "failed_images unconverted"
     ),
     "StackUpdate": "keep_on_failure prune kept resumed_at_ns absent",
     "ServiceChange": "before is_restarted is_retained ignores_budget",
     "ReleaseWatch": "migrations suspect confirms_at_ns can_act",
     "StackRevision": (
-        "predecessor is_checked principals undoes removed skipped is_from_docker_api file_versions"
+        "predecessor is_checked principals undoes removed skipped is_from_docker_api "
+        "file_versions unconverted"
     ),
     "GitSource": (
         "owner_created_at_ns confirmed_commit poll_requested_at_ns release_outcome "

@@ -56,6 +56,17 @@ CHANGED: dict[str, str] = {
             *("abandoned_copy_ids", "partly_restored_on"),
         )
     },
+    "UpdateStatus.rollback_spec": "A rollback no longer keeps individual fields of later changes.",
+    **dict.fromkeys(
+        (
+            *("Stack.suspended_update", "Stack.unreleased", "ReleaseWatch.release"),
+            *("StackRevision.released", "StackRevision.replaces", "StackRevision.is_unfinished"),
+            *("StackUpdate.removed_writers", "StackUpdate.restorable", "StackUpdate.is_restart"),
+            *("StackUpdate.interrupted_revision", "StackUpdate.rollback_message"),
+            *("ServiceChange.keep_on_failure", "ServiceChange.replicas_before"),
+        ),
+        "replaced by Release rows, which test_old_releases.py checks",
+    ),
 }
 """Fields, as "Type.field", that are no longer read as they were written, and why that is safe."""
 

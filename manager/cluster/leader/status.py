@@ -9,11 +9,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Hashable
 from contextlib import suppress
+from functools import partial
 
 from skep.api import codec
 from skep.domain.base import NodeId
 from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
+from skep.domain.rows.stacks import Stack, StackRevision
 from skep.errors import CallError, Retryable
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.database.reconciler.loop import key_queue
@@ -21,6 +23,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.features import is_upgraded, mark_upgraded
 from skep.manager.database.store.store import OutcomeUnknown, Store
 from skep.manager.orchestration.endpoints.service import EndpointServer
+from skep.manager.workloads.stacks.core.releases import conversion
 from skep.runtime.actor import Actor
 from skep.runtime.env import CallHandler, Env, Timer
 
@@ -43,6 +46,7 @@ class StatusReporter(Actor[Hashable]):
         self._endpoints = endpoints
         self._me = me
         self._feature_levels: dict[str, int] = {me: FEATURE_LEVEL}
+        self._unconverted: list[Stack | StackRevision] | None = None
         self._timer: Timer | None = None
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -70,6 +74,7 @@ class StatusReporter(Actor[Hashable]):
                 self._endpoints.handle_duplicates(verdict)
                 self._endpoints.set_suspects(leader.dispatcher.paths.suspects)
                 await self._raise_feature_level()
+                await self._convert_next_row()
             return
         if leader.address is None:
             return
@@ -97,6 +102,17 @@ class StatusReporter(Actor[Hashable]):
         if not is_upgraded(self._store.tables) and min(levels, default=0) >= FEATURE_LEVEL:
             with suppress(Retryable, OutcomeUnknown):
                 await self._store.update(mark_upgraded, term=self._leader.term)
+
+    async def _convert_next_row(self) -> None:
+        """Finish a conversion that had to wait for the new level, or that a backup needs."""
+        if self._unconverted is None and is_upgraded(self._store.tables):
+            self._unconverted = conversion.list_unconverted(self._store.tables)
+        if self._unconverted:
+            write = partial(conversion.convert, listed=self._unconverted[0])
+            with suppress(Retryable, OutcomeUnknown):
+                await self._store.update(write, term=self._leader.term)
+                del self._unconverted[0]
+                self.mailbox.send("report")
 
     def _set_timer(self) -> None:
         self._timer = self.env.clock.call_at(self.env.now() + PERIOD_S, self._on_timer)

@@ -1,4 +1,4 @@
-"""Converts rows between the stored forms of releases. Nothing else knows an earlier form.
+"""Converts rows between the stored forms of releases.
 
 Every command and snapshot has the form of one feature level. A row is converted when it is read, so
 the tables have only the current form. It is converted back when it is written for a cluster that
@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from skep.domain.compatibility import FEATURE_LEVEL
-from skep.manager.database.conversions import ledger, shipments
+from skep.manager.database.conversions import ledger, shipments, stacks
 
 Conversion = Callable[[dict[str, Any]], None]
 """Changes the fields of a row in place. Fields that have their default value may be absent."""
@@ -24,10 +24,16 @@ def _upgrade_volume(row: dict[str, Any]) -> None:
     shipments.upgrade(row)
 
 
-UPGRADES: Mapping[int, Mapping[str, Conversion]] = {2: {"volume": _upgrade_volume}}
+UPGRADES: Mapping[int, Mapping[str, Conversion]] = {
+    2: {"volume": _upgrade_volume, "stack": stacks.upgrade, "stack_revision": stacks.upgrade}
+}
 """The conversions to each level, by table. They are never deleted, because backups need them."""
 
-DOWNGRADES: Mapping[str, Conversion] = {"volume": ledger.downgrade}
+DOWNGRADES: Mapping[str, Conversion] = {
+    "volume": ledger.downgrade,
+    "stack": stacks.downgrade,
+    "stack_revision": stacks.downgrade,
+}
 """The conversions from `FEATURE_LEVEL` to the level before it, by table."""
 BINDING_GROWTH_BYTES = 52
 """What `downgrade` adds to each usable binding of a volume, by repeating its node and engine."""

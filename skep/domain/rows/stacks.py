@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import NodeId, ServiceId, StackId, Struct
+from skep.domain.confidential import Confidential
 from skep.domain.principal import Principal
 from skep.domain.rows.auto_updates import FailedImage
 from skep.domain.rows.objects import Object, RecordedImage
@@ -102,6 +103,8 @@ class Stack(Object, frozen=True, kw_only=True):
     """The images that automatic updates skip, oldest first."""
     last_deploy: DeployResult | None = None
     """Absent if a Docker client has changed the stack since."""
+    unconverted: Confidential[bytes] = b""
+    """What 0.4.0 has stored about its releases. They wait until this has been converted."""
 
     @property
     def is_down(self) -> bool:
@@ -196,6 +199,8 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """The `Shipment.version` of each project path when the next revision came. After a deploy of
     only some services, those that share a path have different versions.
     """
+    unconverted: Confidential[bytes] = b""
+    """See `Stack.unconverted`."""
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:

@@ -7,7 +7,7 @@ lines of text.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -60,6 +60,7 @@ from skep.manager.controllers.instances.actor import InstanceTracker
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.reconciler.loop import Reconciler, key_queue
 from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.snapshot import Loader
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.allocator.actor import Allocator
@@ -184,6 +185,18 @@ class Stage:
         self._mailboxes = {name: key_queue(name) for name in ACTORS}
         for name in ACTORS:
             self.restart(name)
+
+    def load(self, chunks: Iterable[bytes]) -> None:
+        """Continue from the snapshot of a stage that had another seed, under a new leader."""
+        loader = Loader()
+        for chunk in chunks:
+            loader.add(chunk)
+        self.store.database = loader.finish(0)
+        self.clock.wall_offset_s += (self.store.database.wall_ns - self.clock.wall()) / SECOND_NS
+        self.workers = {node.id: Worker() for node in self.store.tables.all(Node)}
+        for task in self.store.tables.all(Task):
+            self._record_task(WatchAction.CREATE, task, None)
+        self.lead()
 
     def restart(self, name: str) -> None:
         """Replace a reconciler as if it had crashed. The new one keeps the mailbox."""

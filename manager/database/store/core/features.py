@@ -13,11 +13,15 @@ from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.objects import Cluster, Object, Revision
 from skep.domain.rows.operations import Operation, OperationKind
 from skep.domain.rows.releases import Release
-from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.stacks import Stack, StackRevision
 from skep.errors import CallError, Code
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
+_NOT_UPGRADED = (
+    "deploys and data operations require all managers to be upgraded; finish the upgrade, and "
+    "start or remove any manager that is down (skep cluster status)"
+)
 _DATA_OPERATIONS = (
     OperationKind.MOVE,
     OperationKind.EVACUATION,
@@ -46,11 +50,13 @@ def check_compatible(tx: Transaction) -> None:
     """
     created = (row for before, row in tx.rows() if before is None)
     if tx.caller is not None and any(map(_starts_work, created)):
-        raise CallError(
-            Code.FAILED_PRECONDITION,
-            "deploys and data operations require all managers to be upgraded; finish the upgrade, "
-            "and start or remove any manager that is down (skep cluster status)",
-        )
+        raise CallError(Code.FAILED_PRECONDITION, _NOT_UPGRADED)
+
+
+def check_converted(stack: Stack) -> None:
+    """Raise CallError if a stack's releases are still in the form of the previous level."""
+    if stack.unconverted:
+        raise CallError(Code.FAILED_PRECONDITION, _NOT_UPGRADED)
 
 
 def _starts_work(row: Object | None) -> bool:

@@ -68,6 +68,8 @@ def redact(value: M, access: Access) -> M:
     """Return an object without what a level of access hides. This may be the original object."""
     if access is Access.FULL:
         return value
+    if isinstance(value, Stack | StackRevision) and value.unconverted:
+        value = replace(value, unconverted=b"")  # It may have specs with volume options.
     if access is Access.VALUES:
         return conceal(value, only=Mount)
     value = conceal(value)

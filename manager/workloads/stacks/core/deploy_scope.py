@@ -20,6 +20,7 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_diges
 from skep.errors import CallError, Code
 from skep.explain.stacks import no_rollback_target, rollback_command
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.features import check_converted
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
@@ -126,6 +127,7 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
         CallError: The stack has another revision, has nothing to roll back to, or the restored
             services conflict with the others.
     """
+    check_converted(stack)
     if stack.revision != revision:
         raise failed_precondition(
             f"stack {stack.name!r} has changed from revision {revision} to {stack.revision}; "

@@ -13,6 +13,7 @@ from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.tasktext import Text
+from skep.manager.database.store.core.features import check_converted
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
@@ -73,6 +74,7 @@ def save_as_latest(tx: Transaction, release: Release) -> Release:
 
 def save(tx: Transaction, release: Release) -> None:
     """Store a release, or delete it if it has ended and cannot be undone."""
+    check_converted(get_stack(tx, release.stack_id))
     old = tx.get(Release, release.id)
     if release == old:
         return

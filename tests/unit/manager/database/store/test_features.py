@@ -8,9 +8,11 @@ import msgspec
 import pytest
 
 from skep.api import codec
-from skep.domain.base import NodeId, VolumeId
+from skep.domain.base import NodeId, StackId, VolumeId
 from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
 from skep.domain.rows.objects import Cluster, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import StackSpec
 from skep.errors import CallError
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.leader.status import METHOD, StatusReporter
@@ -44,6 +46,7 @@ def test_deploys_and_the_new_form_wait_for_all_managers() -> None:
 
     async def body(env: Env, store: Store, raft: FakeRaft) -> None:
         await store.update(add(Cluster(id="cluster", feature_level=1)))
+        await store.update(add(Stack(id=StackId("s1"), name="shop", spec=StackSpec(name="shop"))))
         leader = LeaderClient(env)
         leader.is_leader, leader.term = True, raft.term
         leader.manager_ids = frozenset(("m1", "m2", "m3"))
@@ -56,9 +59,11 @@ def test_deploys_and_the_new_form_wait_for_all_managers() -> None:
             with pytest.raises(CallError, match="all managers to be upgraded"):
                 await store.update(deploy)
             assert await store_volume(store, raft, f"{name}-{level}") == [(1, False), (2, False)]
+            assert all(stack.unconverted for stack in store.tables.all(Stack))
             report = ManagerReport(node_id=NodeId(name), applied_version=0, feature_level=level)
             await reporter.handlers()[METHOD](codec.encode(report))
             await reporter.handle("report")
+        assert [stack.unconverted for stack in store.tables.all(Stack)] == [b""]
         await store.update(deploy)
         assert await store_volume(store, raft, "last") == [(2, True), (3, True)]
 
