@@ -99,7 +99,11 @@ def change(
             changed = replace(changed, previous_revision=None)
         if not is_rollback and _retries_canary(tx, service, changed):
             changed = replace(changed, task_revision=changed.revision)
-        changed = replace(changed, update=_status_after(tx, service, changed))
+        status = _status_after(tx, service, changed)
+        if status and is_rollback and changed.task_revision != service.task_revision:
+            # A restored spec counts as released at once, so a fix that fails returns to it.
+            status = replace(status, base_revision=changed.revision)
+        changed = replace(changed, update=status)
         changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
     tasks = tx.tasks_of_service(service.id)
     changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=not is_rollback)

@@ -42,12 +42,14 @@ def _check_stable_tasks(view: View, service: Service, status: CanaryStatus, fiel
     """Raise CallError if an unfinished update has tasks that are not of the stable revision.
 
     The release would keep them as its baseline, or take away their traffic if it is their revision.
+    A paused update keeps them anyway, so a fix may follow it.
     """
     update, name = service.update, service.name
     if update is None or not (update.state.is_active or update.state.is_paused):
         return
-    expected = (status.stable_revision, *update.retired_revisions)
-    if all(t.revision in expected for t in view.tasks_of_service(service.id) if t.is_wanted):
+    others = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
+    others -= {status.stable_revision, *update.retired_revisions}
+    if not others or (update.state.is_paused and status.revision not in others):
         return
     remedy = "wait" if update.state.is_active else "rollback"
     if update.state is UpdateState.ROLLBACK_PAUSED:

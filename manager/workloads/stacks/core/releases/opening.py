@@ -13,6 +13,7 @@ from skep.domain.base import replace
 from skep.domain.groups import owners_of
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.options.option import with_value
+from skep.domain.releases import is_same_version
 from skep.domain.revisions import by_name, is_same_definition, is_same_release
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
@@ -246,8 +247,8 @@ class DeployOpening:
     def _warn(self, release: Release) -> Iterator[str]:
         for earlier, touched in self._replaced:
             is_deploy = ReleaseKind.ROLLBACK not in (earlier.kind, release.kind)
-            if is_deploy and touched and release.predecessor and len(release.changes) > 1:
-                yield _describe_union(earlier.number, touched, release)
+            if is_deploy and earlier.changes and release.predecessor and len(release.changes) > 1:
+                yield _describe_union(earlier.number, touched or earlier.list_names(), release)
 
 
 def _is_same_request(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -310,8 +311,20 @@ def list_unfinished(view: View, release: Release, now_ns: int) -> set[str]:
     checker = DependencyChecker(view, records.get_stack(view, release.stack_id), status, now_ns)
     names = {change.name for change in status.services if not checker.is_released(change)}
     if not status.state.is_rollback:
-        names.add(status.failed)
+        names.update((status.failed, *list_withdrawn(view, release)))
     return {*names, *status.removed, *_list_handing_over(view, release)} & release.list_names()
+
+
+def list_withdrawn(view: View, release: Release) -> list[str]:
+    """Return the services of a deploy that have failed, and were rolled back without the rest."""
+    applied = {change.name for change in release.status.services if not change.is_waiting}
+    return [
+        change.name
+        for change in (release.changes if release.kind is ReleaseKind.DEPLOY else ())
+        if change.after and change.name in applied
+        if (row := records.find_service(view, release.stack_id, change.name))
+        if row.revision != release.number and not is_same_version(row.spec, change.after)
+    ]
 
 
 def _list_handing_over(view: View, release: Release) -> set[str]:
@@ -499,7 +512,9 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         holder = None
     restarted = with_value(old.spec, "task.force_update", new.spec.task.force_update)
     if is_same_release(restarted, new.spec):
-        if holder is not None and new.update != old.update and not restored:
+        is_paused = old.update is not None and old.update.state.is_paused
+        is_retry = holder is not None and (is_paused or holder.status.failed == new.name)
+        if holder is not None and is_retry and new.update != old.update and not restored:
             records.save(tx, _as_resumed(holder, tx.now_ns))
     elif holder is not None and holder.kind is ReleaseKind.DEPLOY:
         new = _join(tx, holder, old, new, is_rollback=bool(restored))

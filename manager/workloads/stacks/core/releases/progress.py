@@ -24,7 +24,7 @@ from skep.manager.workloads.stacks.core.handover.steps import (
 )
 from skep.manager.workloads.stacks.core.releases import records, rollback, watch
 from skep.manager.workloads.stacks.core.releases.changes import NewId, apply_change
-from skep.manager.workloads.stacks.core.releases.opening import list_unfinished
+from skep.manager.workloads.stacks.core.releases.opening import list_unfinished, list_withdrawn
 
 # Maximum number of services updated per step, because a step blocks the leader. The step's own
 # write triggers the next step.
@@ -58,7 +58,8 @@ def _follow_service(tx: Transaction, release: Release) -> None:
 def _continue_update(
     tx: Transaction, stack: Stack, release: Release, checker: DependencyChecker, new_id: NewId
 ) -> int | None:
-    if failure := checker.failure():
+    withdrawn = ((name, "it was rolled back") for name in list_withdrawn(tx, release))
+    if failure := checker.failure() or next(withdrawn, None):
         rollback.fail(tx, release, *failure)
         return None
     status, changes, applied = release.status, [], 0
@@ -153,7 +154,9 @@ def commit(tx: Transaction, stack: Stack, release: Release) -> None:
     finish_handovers(tx, stack, records.list_other_names(tx, release))
     if release.predecessor or stack.complete_revision < release.number:
         record_failure(tx, stack, "", number=release.number)
-    records.save_as_latest(tx, watch.start(tx, stack, release))
+    # A rollback was committed at its start, and so stays behind a fix that has interrupted it.
+    save = records.save if release.kind is ReleaseKind.ROLLBACK else records.save_as_latest
+    save(tx, watch.start(tx, stack, release))
 
     stack, others = records.get_stack(tx, stack.id), records.list_open(tx, stack.id)
     if all(row.kind in (ReleaseKind.UPDATE, ReleaseKind.RESTART) for row in others):
