@@ -1,0 +1,94 @@
+"""Skep serves the versions that the reference model predicts, and the model notices if not."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.objects import Service
+from skep.manager.api.control.core import stacks
+from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.releases import opening, records, rollback, undo
+from tests.trace.model.sequences import Run, Step, find_disagreement
+
+SEQUENCES = 60
+
+# Each step has an action, services, and optionally the flaw of the first service and "--keep".
+REGRESSIONS = {
+    "a service that was rolled back alone is not committed": (
+        "deploy db,api crashing --keep; abort api; deploy_part api"
+    ),
+    "a restart does not hide an aborted canary from its deploy": (
+        "deploy api,web --keep; abort api; restart api"
+    ),
+    "a restart does not resume a deploy that a user has interrupted": (
+        "stall db; deploy db,api,web; roll_back_service db; restart web; promote api"
+    ),
+    "a fix that fails returns to the specs of a stuck rollback": (
+        "deploy web; stall web; roll_back web; update web crashing; unstall web"
+    ),
+    "a canary can fix a rollback that has failed": (
+        "deploy api; promote api; delete_images api; roll_back api; deploy api; promote api"
+    ),
+    "a fix is undone before the rollback that it interrupted": (
+        "deploy web,db; roll_back web; stall web; roll_back_to web; deploy_part db; unstall web; "
+        "roll_back web"
+    ),
+    "a service's rollback leaves its earlier change to be undone": (
+        "deploy db,api; deploy db,api; roll_back_service db; roll_back db"
+    ),
+}
+
+# Each rule has the code to replace, its replacement, and a seed that notices.
+ABLATIONS: dict[str, tuple[object, str, object, int]] = {
+    "releases are independent": (opening.DeployOpening, "_touches", lambda *_: True, 14),
+    "the newest request wins": (opening.DeployOpening, "_touches", lambda *_: False, 9),
+    "an update joins an unfinished deploy": (opening, "_join", lambda *args, **_: args[3], 18),
+    "a finished service leaves its release": (opening, "_detach", lambda *_: None, 14),
+    "what is committed separately can be undone": (
+        records,
+        "commit_separately",
+        lambda *_: None,
+        9,
+    ),
+    "a single update can be undone": (opening, "_record", lambda *_: None, 4),
+    "a service's rollback is not undone again": (records, "forget", lambda *_: False, 79),
+    "an explicit target undoes later releases": (undo, "list_later", lambda *_: (), 77),
+    "what was committed last is undone first": (
+        records,
+        "list_releases",
+        lambda view, stack_id: sorted(view.releases_of(stack_id), key=lambda row: -row.number),
+        44,
+    ),
+    "an unpromoted version is never restored": (
+        Service,
+        "released_revision",
+        property(lambda service: service.revision),
+        3,
+    ),
+    "starting a writer is final": (rollback, "protected_revision", lambda *_: None, 5),
+    "a downgrade needs a confirmation": (stacks, "reject_downgrades", lambda *_: None, 2),
+    "services wait for their dependencies": (DependencyChecker, "wait_reason", lambda *_: "", 0),
+}
+
+
+@pytest.mark.parametrize("seed", range(SEQUENCES))
+def test_random_sequence(seed: int) -> None:
+    assert not (report := find_disagreement(seed)), report
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_sequence(name: str) -> None:
+    run = Run({"web": "api"})
+    for number, text in enumerate(REGRESSIONS[name].split("; "), start=2):
+        action, names, *flaw = text.removesuffix(" --keep").split()
+        step = Step(number, action, tuple(names.split(",")), "".join(flaw), "--keep" in text)
+        run.take(step)
+        assert step in run.steps, "the step does not apply"
+
+
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_model_notices_a_missing_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    target, name, replacement, seed = ABLATIONS[rule]
+    assert not find_disagreement(seed)
+    monkeypatch.setattr(target, name, replacement)
+    assert find_disagreement(seed, shrink=False)
