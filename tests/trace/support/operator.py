@@ -34,6 +34,7 @@ from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_task
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.releases import opening
+from skep.manager.workloads.stacks.core.releases.status import read_report
 from skep.stackfile import StackFileError
 from tests.order.plays import NAME, read_files
 from tests.trace.support.engines import Engines
@@ -116,7 +117,7 @@ class _Caller:
         stacks = tables.all(Stack) if request.include_stacks else ()
         groups = stackstatus.group_by_stack(views)
         stack_views = tuple(
-            stackstatus.evaluate(stack, groups.get(stack.id, ()))
+            read_report(tables, stack, request.revision).evaluate(groups.get(stack.id, ()))
             for stack in stacks
             if request.stack in (None, stack.id, stack.name)
         )
