@@ -390,6 +390,16 @@ def test_failed_member_rolls_back_the_group_and_its_count(
     assert (serving(stage), counts(stage)) == ({"vpn": 1, "app": 1}, [1, 1])
 
 
+def test_partial_rollback_leaves_a_spec_that_can_be_deployed_again(stage: Stage) -> None:
+    data = (replace(DATA, source="data{{.Task.Slot}}"),)
+    release(stage, stack(vpn(), app(mounts=data), other("web")))
+    group = vpn(2, replicas=2), app(2, mounts=data, replicas=2)
+    failing = stack(*group, other("web", CRASHING), needs="web>app")
+    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
+    release(stage, stage.stack().spec)
+    assert counts(stage) == [1, 1, 1]
+
+
 def test_dependent_that_keeps_its_version_keeps_its_new_owner(stage: Stage) -> None:
     release(stage, stack(app(owner="", mounts=(DATA,)), other("web")))
     failing = stack(vpn(), app(2, mounts=(DATA,)), other("web", CRASHING), needs="web>app")

@@ -178,9 +178,7 @@ class GroupOperator:
         """Return the last accepted specs, without the constraints that may exclude their data."""
         stack = read_tables(self._cluster).named(Stack, STACK)
         assert stack is not None
-        # The members that a partial rollback has kept may have been scaled since.
-        count = stack.spec.services[0].replicas
-        specs = (replace(spec, replicas=count) for spec in stack.spec.services)
+        specs = stack.spec.services
         return {spec.name: with_value(spec, "task.placement", Placement()) for spec in specs}
 
     @contextlib.contextmanager

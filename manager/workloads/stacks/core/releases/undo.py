@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import chain, groupby, zip_longest
 
 from skep.domain.base import replace
+from skep.domain.checks.groups import find_count_problems
 from skep.domain.checks.service import check_stack
 from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
@@ -23,6 +24,7 @@ from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import write_same_storage
 from skep.errors import Rejected
 from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.resources.core.groups import pair_counts
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core.releases import records
 
@@ -93,6 +95,9 @@ def restore(
         reverted = specs.keys() - {s.name for spec in retained for s in (spec, *step_jobs(spec))}
     services = by_name(filter(None, specs.values()))
     spec = _combine(old, stack.spec, services, reverted, is_last=is_last)
+    if any(find_count_problems(spec.services)):
+        # Only some members of a group are restored.
+        spec = pair_counts(view, spec, lambda _: True, is_rollback=True)
 
     history = revisions_of(view, stack)
     first = min(release.predecessor or stack.revision for release in releases)
