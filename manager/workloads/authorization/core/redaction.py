@@ -68,7 +68,7 @@ def redact(value: M, access: Access) -> M:
     """Return an object without what a level of access hides. This may be the original object."""
     if access is Access.FULL:
         return value
-    if isinstance(value, Stack | StackRevision) and value.unconverted:
+    if getattr(value, "unconverted", b""):
         value = replace(value, unconverted=b"")  # It may have specs with volume options.
     if access is Access.VALUES:
         return conceal(value, only=Mount)
