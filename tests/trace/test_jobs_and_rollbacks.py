@@ -44,7 +44,7 @@ def roll_back_with_stack(stage: Stage, to: int, *, is_automatic: bool = False) -
         assert row is not None
         if is_automatic:
             return revisions.roll_back(tx, service, row, "its stack", automatic=True)
-        return revisions.change(tx, service, row.spec, start_run=False, is_rollback=True)
+        return revisions.change(tx, service, row.spec, is_rollback=True)
 
     restored = stage.store.commit(write)
     stage.run()

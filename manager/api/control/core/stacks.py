@@ -262,7 +262,7 @@ class _Deploy:
             start_owners(tx, service)
         stored = tx.base.get(Stack, stack.id)
         is_revised = stored is None or stored.revision != stack.revision
-        old = {name: row and row.spec for name, row in rows.items() if name in written}
+        old = {name: row.spec if row else None for name, row in rows.items() if name in written}
         response = self._describe_services(stack, old, before, is_revised=is_revised)
         notes = self._opening.open(stack, before, removed) if len(written) == len(rows) else ()
         notes += list_consequences(tx, old) + auto_updates.list_notes(tx, stack.id, old)
