@@ -24,7 +24,7 @@ from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.orchestration.volumes import copies, writers
 from skep.manager.workloads.mounts.core import plan
 from skep.manager.workloads.nodes.core import nodes
-from skep.manager.workloads.stacks.core.handover import checks
+from skep.manager.workloads.stacks.core.handover import plan as handover_plan
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.worker.core import agent, start_blockers
 from skep.worker.storage.core import copies as copy_rules
@@ -159,7 +159,7 @@ DATA = {
     "a second rename is rejected": _during_replacement(
         "second rename during the first",
         "a second rename was accepted",
-        _stub(checks, "reject_chains", None),
+        _stub(handover_plan, "reject_chains", None),
     ),
     "the successor of an undone rename does not start": _during_replacement(
         "undone rename", SECOND_WRITER, _stub(renames, "remove_abandoned_heirs", None)

@@ -68,15 +68,9 @@ from skep.manager.workloads.resources.core.stack_revisions import (
     check_git_commit,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
-from skep.manager.workloads.stacks.core import (
-    docker_stacks,
-    partial_deploy,
-    previews,
-    removal,
-)
+from skep.manager.workloads.stacks.core import deploy_scope, docker_stacks, previews, removal
 from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
-from skep.manager.workloads.stacks.core.handover.checks import reject_deadlocks
-from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
+from skep.manager.workloads.stacks.core.handover.plan import plan_deploy, reject_deadlocks
 from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
 from skep.manager.workloads.stacks.core.releases.downgrades import reject_downgrades
 from skep.manager.workloads.stacks.core.releases.opening import DeployOpening
@@ -106,7 +100,7 @@ def deploy_stack(
     """
     request = auto_updates.complete_request(tx, request)
     scope = find_scope(tx, request)
-    renumber = partial(partial_deploy.renumber, whole=scope.spec, part=request.spec)
+    renumber = partial(deploy_scope.renumber, whole=scope.spec, part=request.spec)
     with rejections.rewriting(tx, renumber) if request.partial else nullcontext():
         request = replace(request, spec=scope.spec)
         check_stack(request.spec)

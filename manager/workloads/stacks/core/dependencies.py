@@ -2,25 +2,30 @@
 
 Dependencies are checked once per service revision, before its first task is created. Tasks that are
 replaced, rescheduled or added later do not wait. An unmet dependency never stops anything: until it
-is met, the service keeps running unchanged. `overlap` decides who waits for a monitor period.
+is met, the service keeps running unchanged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cached_property
 from graphlib import TopologicalSorter
 
 from skep.domain.base import SECOND_NS
+from skep.domain.groups import find_groups, owners_of
 from skep.domain.messages.control import ServiceView
+from skep.domain.options.constraints import are_met
 from skep.domain.rows.listening import Listening
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
-from skep.domain.rows.updates import ServiceChange, StackUpdate
-from skep.domain.spec.order import Condition, Dependency, optional_dependencies
+from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.spec.order import Condition, Dependency, DependencyGraph, optional_dependencies
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import FailureAction, RestartCondition, ServiceSpec, StackSpec
+from skep.domain.storage import has_writable_storage
 from skep.domain.tasktext import Text, join_text
 from skep.explain.instances import is_incomplete
 from skep.explain.state import problem_text
@@ -29,13 +34,12 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
+from skep.manager.orchestration.services.group_rules import list_partners
 from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.services.handovers import leaves_gap
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core.group_order import GroupOrder
-from skep.manager.workloads.stacks.core.overlap import MonitorOverlap
 
 _NEEDS = {
     Condition.STARTED: "to start",
@@ -115,7 +119,7 @@ class DependencyChecker:
     def wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
         """Return why a service must wait, or "" if its change can start.
 
-        `old` is the service's spec before the change. See also `group_order`.
+        `old` is the service's spec before the change. See also `GroupOrder`.
         """
         if reason := self._own_wait_reason(change, old):
             return reason
@@ -540,3 +544,232 @@ def _has_deadline(status: ServiceView) -> bool:
 
 def _problems(status: ServiceView) -> Text:
     return join_text("; ", map(problem_text, status.problems))
+
+
+class MonitorOverlap:
+    """The overlap of monitor periods at one point in a stack's update.
+
+    A dependency can still fail during its monitor period. A change may start then only if the
+    rollback that follows such a failure undoes it. Every other change waits for the monitor periods
+    of all of its dependencies, including the indirect ones. The deploy itself completes only after
+    the last monitor period, so everything that it prunes waits too.
+    """
+
+    def __init__(
+        self, view: View, stack: Stack, update: StackUpdate, specs: Mapping[str, ServiceSpec]
+    ) -> None:
+        self._view = view
+        self._stack = stack
+        self._update = update
+        self._specs = specs
+        self._changes = {change.name: change for change in update.services}
+
+    def may_follow(self, status: ServiceView) -> bool:
+        """Return whether only the monitor period of an update remains, and dependents may start.
+
+        A service that cannot be restored could stay down, and its dependents could then not be
+        restored either.
+        """
+        service, update = status.service, status.service.update
+        if update is None or not _is_updating(service) or update.failed_slots or service.holds:
+            return False
+        if update.policy.failure_action is FailureAction.CONTINUE or update.canary is not None:
+            return False
+        tasks = [task for task in self._view.tasks_of_service(service.id) if task.is_wanted]
+        return (
+            all(task.revision == service.task_revision and is_running(task) for task in tasks)
+            and len({task.slot for task in tasks}) >= max(status.desired, 1)
+            and self._rolls_back
+            and self._is_reversible(service.name)
+        )
+
+    def find_awaited(self, name: str, owners: Collection[str] = ()) -> str:
+        """Return a dependency whose monitor period a service's change must wait for, or "".
+
+        A service changes together with its `owners`.
+        """
+        unfinished = (self._monitored | self._upcoming).difference(owners)
+        if not (upstream := unfinished and unfinished & self._graph.find_dependencies(name)):
+            return ""
+        if not self._is_reversible(name):
+            # An unchanged service in between meets its condition before these periods even begin.
+            return min(upstream)
+        return "" if self._rolls_back else min(upstream & self._monitored, default="")
+
+    @cached_property
+    def _graph(self) -> DependencyGraph:
+        return DependencyGraph(self._stack.spec.dependencies)
+
+    @cached_property
+    def _monitored(self) -> frozenset[str]:
+        """The changed services that have had a healthy new task, and may still fail."""
+        services = (self._view.named(Service, name) for name in self._changes)
+        return frozenset(
+            service.name
+            for service in services
+            # A canary may stay undecided for days, and holds back only its own dependents.
+            if service is not None and _is_updating(service) and service.canary is None
+            if any(
+                task.revision == service.task_revision and task.healthy_at_ns is not None
+                for task in self._view.tasks_of_service(service.id)
+            )
+        )
+
+    @cached_property
+    def _upcoming(self) -> frozenset[str]:
+        """The existing services whose updates have not ended, including those that still wait.
+
+        A handover has its own order, in which a dependency may wait for its dependent.
+        """
+        if self._has_handover:
+            return frozenset()
+        services = (self._view.named(Service, name) for name in self._changes)
+        return frozenset(
+            service.name
+            for service in services
+            if service is not None and not service.spec.mode.is_job and service.canary is None
+            if self._changes[service.name].is_waiting or _is_updating(service)
+        )
+
+    @cached_property
+    def _has_handover(self) -> bool:
+        rows = self._view.all(Service)
+        return any(row.handover and row.stack_id == self._stack.id for row in rows)
+
+    @cached_property
+    def _rolls_back(self) -> bool:
+        """Whether a failure of any changed service is certain to roll the stack back."""
+        specs = (self._specs[name] for name in self._changes if name in self._specs)
+        return not (
+            self._update.base_revision is None
+            or self._update.keep_on_failure
+            or any(spec.update.failure_action is FailureAction.PAUSE for spec in specs)
+            # A handover can stop a service for good, or make a rollback impossible.
+            or self._has_handover
+        )
+
+    def _is_reversible(self, name: str) -> bool:
+        """Return whether restoring a service's spec undoes everything that its change does.
+
+        Only its tasks show whether a service runs once, or has a volume that its image declares.
+        """
+        change, service = self._changes.get(name), self._view.named(Service, name)
+        if change is None or change.before is None or service is None:
+            return False
+        tasks = tuple(self._view.tasks_of_service(service.id))
+        if not tasks or any(task.status.written_file for task in tasks):
+            return False
+        return not any(
+            spec.mode.is_job
+            or spec.task.run.pre_start
+            or has_writable_storage(spec, tasks)
+            or (_may_run_once(spec) and not self._has_kept_running(service, tasks))
+            for spec in (service.spec, self._specs.get(name, service.spec))
+        )
+
+    def _has_kept_running(self, service: Service, tasks: Collection[Task]) -> bool:
+        """Return whether a service ran until this update, and has never run to completion."""
+        if service.done_revision or any(task.status.state is TaskState.COMPLETE for task in tasks):
+            return False
+        return any(
+            task.healthy_at_ns is not None
+            and task.healthy_at_ns < self._update.started_at_ns
+            and task.status.state in (TaskState.RUNNING, TaskState.SHUTDOWN)
+            for task in tasks
+        )
+
+
+def _is_updating(service: Service) -> bool:
+    is_active = service.update is not None and service.update.state is UpdateState.UPDATING
+    return is_active and not (service.is_removing or service.is_stopped)
+
+
+def _may_run_once(spec: ServiceSpec) -> bool:
+    """Return whether a task of the spec may be done when it exits."""
+    return spec.may_complete or spec.task.restart.condition is not RestartCondition.ANY
+
+
+class GroupOrder:
+    """Which members of a stack's groups wait for each other in an update.
+
+    An owner's new task serves only together with its dependents, and may need their new versions.
+    The members of a group therefore get their specs at the same time, and nodes start each
+    dependent once its owners are healthy.
+    """
+
+    def __init__(self, view: View, stack: StackSpec, changed: Collection[str]) -> None:
+        self._view = view
+        self._stack = stack
+        self._changed = changed
+        self._groups = {name: g for g in find_groups(stack.services) for name in g.members}
+
+    def list_owners(self, name: str) -> tuple[str, ...]:
+        """Return the direct and indirect owners of a service."""
+        group = self._groups.get(name)
+        return () if group is None else group.find_owners(name)
+
+    def is_left_to_nodes(self, dependency: Dependency) -> bool:
+        """Return whether a dependency is on a member that is updated along with the service."""
+        if self._is_waived(dependency):
+            return True
+        owners = self.list_owners(dependency.service)
+        return dependency.on in owners and any(name in self._changed for name in owners)
+
+    def list_companions(self, name: str) -> list[str]:
+        """Return the changed members whose dependencies a service's change also waits for.
+
+        This excludes the members that may in turn wait for the group, unless they are its owners.
+        """
+        group, owners = self._groups.get(name), self.list_owners(name)
+        members = () if group is None else group.members
+        changed = (other for other in members if other != name and other in self._changed)
+        return [other for other in changed if other in owners or not self._awaits_group(other)]
+
+    def _awaits_group(self, name: str) -> bool:
+        group = self._groups[name]
+        members = {member: group.find_owners(member) for member in (name, *self.list_owners(name))}
+        return any(
+            item.on in group.owners or group.root in self._graph.find_dependencies(item.on)
+            for item in self._stack.dependencies
+            if item.service in members and item.on not in members[item.service]
+            if not self._is_waived(item)
+        )
+
+    def _is_waived(self, dependency: Dependency) -> bool:
+        """Return whether a member would wait for another one, whose new version it keeps from
+        getting a node with its current constraints.
+        """
+        group = self._groups.get(dependency.service)
+        if group is None or dependency.on not in group.owners or dependency.on not in self._changed:
+            return False
+        row = self._view.named(Service, dependency.service)
+        old = () if row is None else row.spec.task.placement.constraints
+        specs = (spec for spec in self._stack.services if spec.name in group.owners)
+        new = tuple(text for spec in specs for text in spec.task.placement.constraints)
+        if set(old) <= set(new):
+            return False
+        return not any(are_met((*old, *new), node) for node in self._view.all(Node))
+
+    @cached_property
+    def _graph(self) -> DependencyGraph:
+        """The dependencies, assuming that all members of a group wait for each other."""
+        edges = (
+            Dependency(service=service, on=on)
+            for name, group in self._groups.items()
+            for service, on in ((name, group.root), (group.root, name))
+        )
+        return DependencyGraph((*self._stack.dependencies, *edges))
+
+
+def list_displaced(view: View, service: Service, pruned: Iterable[str]) -> list[Service]:
+    """Return the pruned dependents that must stop once another member of their group changes.
+
+    They would follow their owner into its new namespaces, and keep the ports that the group's new
+    version listens on. A handover decides for itself when its predecessor stops.
+    """
+    names = set(pruned)
+    partners = list_partners(view, service) if names else []
+    leaving = [row for row in partners if row.name in names and not row.list_successors()]
+    needed = {owner for row in partners if row.name not in names for owner in owners_of(row.spec)}
+    needed.update(owners_of(service.spec))
+    return [row for row in leaving if owners_of(row.spec) and row.name not in needed]

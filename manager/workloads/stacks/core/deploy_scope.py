@@ -7,29 +7,36 @@ and a rollback without one undoes only the latest release.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Container, Iterable
+import re
+from collections.abc import Container, Iterable, Set
 from dataclasses import dataclass
 
 from skep.domain.base import ServiceId, replace
+from skep.domain.hostpaths import find_path_uses
 from skep.domain.messages.control import DeployStackRequest
+from skep.domain.partial_deploy import merge_services
+from skep.domain.project import contains, display
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_digest_of
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, Rejected, relabel_field
 from skep.explain.stacks import no_rollback_target, rollback_command
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.features import check_converted
+from skep.manager.database.store.core.rejections import Rejection
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
 from skep.manager.orchestration.services.numbering import next_stack_number
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.images.core.registry import with_digest
+from skep.manager.workloads.mounts.core.project_mounts import find_undecided
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
-from skep.manager.workloads.stacks.core import partial_deploy
 from skep.manager.workloads.stacks.core.releases import undo
+
+_ITEM = re.compile(r"spec\.(?P<kind>service|network)s\[(?P<index>[0-9]+)\]")
 
 
 @dataclass(frozen=True)
@@ -86,7 +93,7 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
     if request.partial:
         selected = frozenset(service.name for service in request.spec.services)
         is_checked = stack is None or any(row.is_checked for row in revisions_of(tx, stack)[:1])
-        return DeployScope(partial_deploy.whole_spec(tx, request), is_checked, selected)
+        return DeployScope(_whole_spec(tx, request), is_checked, selected)
     if stack is None and (request.undo_from or request.rollback_token):
         raise CallError(Code.NOT_FOUND, f"stack {request.spec.name!r} not found")
     if stack is None or not request.rollback:
@@ -182,3 +189,64 @@ def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) ->
             # The rollback recreates it, and no revision of the job shows what it has run.
             new = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack.id)
             permissions.check_service(tx, deployer, None, new)
+
+
+def _whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
+    """Return the spec that the stack will have after a partial deploy.
+
+    Raises:
+        CallError: The deploy would affect other services.
+    """
+    part = request.spec
+    stack = view.named(Stack, part.name)
+    is_preview = request.preview is not None or (stack is not None and stack.preview is not None)
+    if request.prune or request.rollback or is_preview:
+        raise failed_precondition(
+            "pruning, rollbacks and previews apply to the whole stack; do not select services"
+        )
+    if stack is None:
+        return merge_services(StackSpec(name=part.name), part, ())
+    names = {spec.name for spec in part.services}
+    existing = (row.name for row in view.all(Service) if row.stack_id == stack.id)
+    spec = merge_services(stack.spec, part, existing)
+    _reject_split_paths(view, spec, names)
+    return spec
+
+
+def renumber(error: Rejection, whole: StackSpec, part: StackSpec) -> Rejection:
+    """Make an error about a field of `whole` refer to the request, which has only `part`."""
+    field = error.details.get("field", "") if isinstance(error, CallError) else error.field
+    if (match := _ITEM.match(field)) is None:
+        return error
+    kind = match["kind"]
+    name = getattr(whole, f"{kind}s")[int(match["index"])].name
+    names = [item.name for item in getattr(part, f"{kind}s")]
+    new = f"spec.{kind}s[{names.index(name)}]{field[match.end() :]}" if name in names else ""
+    message = relabel_field(str(error), field, new or f"{kind} {name!r}")
+    if isinstance(error, CallError):
+        return CallError(error.code, message, {**error.details, "field": new})
+    return Rejected(message, field=new)
+
+
+def _reject_split_paths(view: View, spec: StackSpec, selected: Set[str]) -> None:
+    """Reject a new project path that may overlap a bind mount of a service that is not selected.
+
+    Docker clients send no project paths, so only that service's entry in the file can tell. A
+    new volume would take the place of the bind mount at the next deploy of the whole stack.
+    """
+    new = {mount.project.path for mount in find_undecided(view, spec) if mount.project}
+    related = [
+        local.path
+        for local in spec.local_paths
+        if any(contains(local.path, path) or contains(path, local.path) for path in new)
+    ]
+    for service in (item for item in spec.services if related and item.name not in selected):
+        for use in find_path_uses(service):
+            if not (use.is_bind and use.is_data) or (use.mount and use.mount.project):
+                continue
+            for path in related:
+                if path == "." or use.path.endswith(f"/{path.rpartition('../')[2]}"):
+                    raise failed_precondition(
+                        f"{display(path)} may be the bind mount {use.path} of {service.name}; "
+                        "include that service, or deploy the whole stack"
+                    )

@@ -3,7 +3,7 @@
 A service never gives anything up before its successors can run. Every deploy and rollback compares
 what the stack's services serve now with what their new specs declare (`plan`), and records the
 difference in the predecessors' rows. Nothing depends on how the services got there, so a deploy may
-continue or reverse an unfinished handover, but not extend it (`checks`). The stack's update then
+continue or reverse an unfinished handover, but not extend it. The stack's update then
 takes these steps (`steps`):
 
 - If the services can overlap, the successors start without what they gain. Once all of them are

@@ -27,7 +27,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.outcomes import list_service_history
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.handover.checks import find_unfinished
+from skep.manager.workloads.stacks.core.handover.plan import find_unfinished
 from skep.manager.workloads.stacks.core.releases import records
 
 Fields = Mapping[str, Any]

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from functools import cached_property
 
 from skep.domain.base import replace
 from skep.domain.messages.planning import PlannedService
 from skep.domain.releases import is_file_edit, is_same_version, step_jobs
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.storage import has_writable_storage
+from skep.domain.storage import find_storage_roots, has_writable_storage, write_same_storage
 from skep.errors import CallError, Code
 from skep.explain.stacks import downgrade_warning
 from skep.manager.database.store.core.tables import View
@@ -18,8 +19,10 @@ from skep.manager.orchestration.orchestrator.core.downgrades import (
     allows_downgrade,
     last_started,
 )
-from skep.manager.workloads.mounts.core.storage_history import StorageHistory
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+
+# Maximum number of mounts that one search may inspect, which takes about 0.1 s.
+WORK_LIMIT = 20_000
 
 
 def with_rollback_notes(view: View, old: Stack | None, planned: PlannedService) -> PlannedService:
@@ -59,7 +62,7 @@ def downgraded_services(
     if stack is None:
         return ()
     history = [row.spec for row in revisions_of(view, stack)]
-    later = StorageHistory(view, history[: history.index(spec)] if spec in history else history)
+    later = _StorageHistory(view, history[: history.index(spec)] if spec in history else history)
     return tuple(
         target.name
         for target in spec.services
@@ -79,7 +82,7 @@ def reject_downgrades(
         raise CallError(Code.FAILED_PRECONDITION, message, {"downgrades": ",".join(names)})
 
 
-def _is_downgrade(view: View, target: ServiceSpec, later: StorageHistory) -> bool:
+def _is_downgrade(view: View, target: ServiceSpec, later: _StorageHistory) -> bool:
     """Return whether `target` would run on data that another version has written.
 
     `later` holds the stack specs that the rollback undoes.
@@ -98,3 +101,51 @@ def _is_downgrade(view: View, target: ServiceSpec, later: StorageHistory) -> boo
         has_writable_storage(spec, view.tasks_of_service(service.id))
         for spec in (service.spec, target)
     )
+
+
+class _StorageHistory:
+    """An index of the services in `stacks` by storage, valid for a single request."""
+
+    def __init__(self, view: View, stacks: Iterable[StackSpec]) -> None:
+        self._view = view
+        self._specs = [spec for stack in stacks for spec in stack.services]
+        self._work = sum(len(spec.task.run.mounts) for spec in self._specs)
+
+    def has_other_writer(self, target: ServiceSpec) -> bool:
+        """Return whether another version has written to the storage of `target`.
+
+        This includes inherited anonymous volumes. Once `WORK_LIMIT` is exceeded, the result is True
+        for every target that has storage.
+        """
+        roots, heirs = find_storage_roots(target), self._heirs.get(target.name, set())
+        if self._work > WORK_LIMIT:
+            return bool(roots or heirs)
+        for key in (*roots, *((Volume, name) for name in heirs)):
+            for spec in self._specs_by_key.get(key, ()):
+                self._work += 1 + len(spec.task.run.mounts) + len(target.task.run.mounts)
+                if self._work > WORK_LIMIT:
+                    return True
+                if not is_same_version(target, spec) and (
+                    spec.name in heirs or write_same_storage(target, spec)
+                ):
+                    return True
+        return False
+
+    @cached_property
+    def _heirs(self) -> dict[str, set[str]]:
+        """Service names mapped to the services that share an anonymous volume with them."""
+        heirs: dict[str, set[str]] = {}
+        for volume in self._view.all(Volume):
+            if volume.anonymous is not None:
+                names = {*volume.anonymous.services, *volume.anonymous.former_services}
+                for name in names:
+                    heirs.setdefault(name, set()).update(names)
+        return heirs
+
+    @cached_property
+    def _specs_by_key(self) -> dict[object, list[ServiceSpec]]:
+        specs: dict[object, list[ServiceSpec]] = {}
+        for spec in self._specs:
+            for key in (*find_storage_roots(spec), (Volume, spec.name)):
+                specs.setdefault(key, []).append(spec)
+        return specs

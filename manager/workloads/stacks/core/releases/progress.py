@@ -15,8 +15,7 @@ from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.files import collect_files
 from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import record_failure, record_partial
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.group_order import list_displaced
+from skep.manager.workloads.stacks.core.dependencies import DependencyChecker, list_displaced
 from skep.manager.workloads.stacks.core.handover.steps import (
     advance_handovers,
     finish_handovers,

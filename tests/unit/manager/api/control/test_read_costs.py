@@ -30,10 +30,10 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.server import tables
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.spec_permissions import check_spec
-from skep.manager.workloads.mounts.core import storage_history
 from skep.manager.workloads.resources.core import volume_users
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 from skep.manager.workloads.resources.core.volumes import volume_views
+from skep.manager.workloads.stacks.core.releases import downgrades
 from skep.manager.workloads.stacks.core.releases.downgrades import downgraded_services
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
@@ -203,7 +203,7 @@ def test_a_rollback_that_is_too_large_to_check_counts_as_a_downgrade(
     new = [mounting(f"new{n}", "data", subpath=f"new{n}") for n in range(10)]
     assert roll_back(old, new)() == ()
     for limit in (5, 20):
-        monkeypatch.setattr(storage_history, "WORK_LIMIT", limit)
+        monkeypatch.setattr(downgrades, "WORK_LIMIT", limit)
         assert roll_back(old, new)() == ("old",)
 
 
