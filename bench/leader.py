@@ -35,7 +35,7 @@ from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
-from skep.manager.workloads.stacks.core.continuation import handle_failure
+from skep.manager.workloads.stacks.core.releases.progress import handle_failure
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Env, real_env
 

@@ -19,7 +19,7 @@ from skep.manager.database.store.core import command
 from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.snapshot import snapshot_chunks
 from skep.manager.workloads.authorization.core.redaction import Access, redact
-from skep.manager.workloads.resources.core.outcomes import list_stack_history
+from skep.manager.workloads.resources.core.stack_revisions import list_stack_history
 from skep.manager.workloads.stacks.core.releases import conversion
 from tests.support.release_samples import DATA
 from tests.trace.support.canaries import abort, promote

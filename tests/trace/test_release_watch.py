@@ -35,8 +35,11 @@ from skep.errors import Rejected
 from skep.manager.api.control.core.jobs import run_job
 from skep.manager.api.control.core.services import rollback_service
 from skep.manager.workloads.resources.core.checks import mark_removed
-from skep.manager.workloads.resources.core.outcomes import list_stack_history
-from skep.manager.workloads.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
+from skep.manager.workloads.resources.core.stack_revisions import (
+    TEXT_LIMIT,
+    list_stack_history,
+    revisions_of,
+)
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support import users
 from tests.trace.support.events import stage

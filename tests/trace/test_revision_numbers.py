@@ -17,7 +17,7 @@ from skep.explain.changelog import list_releases
 from skep.explain.releases import describe_outcome
 from skep.manager.api.control.core.lifecycle import restart_stack
 from skep.manager.api.control.core.services import update_service
-from skep.manager.workloads.resources.core import outcomes
+from skep.manager.workloads.resources.core import stack_revisions
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from tests.trace.support.canaries import MANUAL, abort, cluster, promote, wait, web
 from tests.trace.support.stacks import CRASHING, after, db, service, workers
@@ -42,8 +42,8 @@ def deployed(*specs: StackSpec, **options: bool) -> Stage:
 def history(stage: Stage) -> list[str]:
     """Return the history after the first revision, oldest first."""
     tables, row = stage.store.tables, stage.stack()
-    revisions = outcomes.list_stack_history(tables, row, revisions_of(tables, row))
-    releases = list_releases(revisions, outcomes.list_stack_service_history(tables, row))
+    revisions = stack_revisions.list_stack_history(tables, row, revisions_of(tables, row))
+    releases = list_releases(revisions, stack_revisions.list_stack_service_history(tables, row))
     return [f"{r.number} {describe_outcome(r.outcome)}: {r.changes}" for r in releases[-2::-1]]
 
 

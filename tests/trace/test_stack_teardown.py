@@ -16,8 +16,7 @@ from skep.errors import CallError
 from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.lifecycle import start_stack, take_down_stack
 from skep.manager.controllers.notifications.core.workloads import Workloads
-from skep.manager.workloads.resources.core.outcomes import list_stack_history
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.stack_revisions import list_stack_history, revisions_of
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (

@@ -36,9 +36,9 @@ from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
-from skep.manager.workloads.resources.core.outcomes import list_stack_history
+from skep.manager.workloads.resources.core.stack_revisions import list_stack_history
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core.releases.status import read_report
+from skep.manager.workloads.stacks.core.releases.records import read_report
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (

@@ -42,7 +42,7 @@ from skep.manager.workloads.resources.core import (
     autolock,
     files,
     networks,
-    outcomes,
+    stack_revisions,
     storage,
     volumes,
 )
@@ -56,7 +56,7 @@ from skep.manager.workloads.resources.core.status_cache import StatusCache, with
 from skep.manager.workloads.resources.core.urls import UrlFinder
 from skep.manager.workloads.stacks.core import oneoffs
 from skep.manager.workloads.stacks.core.docker_stacks import find_failure
-from skep.manager.workloads.stacks.core.releases.status import read_report
+from skep.manager.workloads.stacks.core.releases.records import read_report
 from skep.runtime.env import Env
 
 Read = Callable[[Any], Struct | Awaitable[Struct]]
@@ -273,10 +273,10 @@ class Reads:
     ) -> control.ListRevisionsResponse:
         if request.stack:
             stack = find(self._tables, Stack, request.stack)
-            rows = outcomes.list_stack_service_history(self._tables, stack)
+            rows = stack_revisions.list_stack_service_history(self._tables, stack)
         else:
             service = find(self._tables, Service, request.service)
-            rows = outcomes.list_service_history(self._tables, service)
+            rows = stack_revisions.list_service_history(self._tables, service)
         return control.ListRevisionsResponse(revisions=tuple(rows), version=self._version)
 
     def _get_task(self, request: control.GetRequest) -> Task:
@@ -306,7 +306,7 @@ class Reads:
             # This is not stored until the next revision.
             rows[0] = replace(rows[0], failure=failure, abandoned_at_ns=rows[0].updated_at_ns)
         return control.ListStackRevisionsResponse(
-            revisions=outcomes.list_stack_history(self._tables, stack, rows),
+            revisions=stack_revisions.list_stack_history(self._tables, stack, rows),
             version=self._version,
         )
 

@@ -36,7 +36,7 @@ from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.orchestration.storage.actor import StorageReconciler
 from skep.manager.workloads.images.actor import ImageReplicator
 from skep.manager.workloads.images.cache_replicator import CacheReplicator
-from skep.manager.workloads.stacks.core.continuation import handle_failure
+from skep.manager.workloads.stacks.core.releases.progress import handle_failure
 from skep.manager.workloads.stacks.preview_reaper import DeleteFiles, PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
 from skep.runtime.actor import Actor, Mailbox, Overflow

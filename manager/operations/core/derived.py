@@ -26,7 +26,7 @@ from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.resources.core.drains import find_drain_wait
-from skep.manager.workloads.stacks.core.releases.status import read_report
+from skep.manager.workloads.stacks.core.releases.records import read_report
 
 _DRAIN, _STACK, _SERVICE = "drain-", "release-stack-", "release-service-"
 _PHASES = {

@@ -13,7 +13,7 @@ from skep.manager.database.reconciler.loop import Reconciler
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.stacks.core.continuation import continue_stack
+from skep.manager.workloads.stacks.core.releases.progress import continue_stack
 
 log = logging.getLogger(__name__)
 

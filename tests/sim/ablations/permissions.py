@@ -19,7 +19,7 @@ from skep.manager.orchestration.dispatcher.core import nodes, statuses
 from skep.manager.workloads.authorization.core import permissions, redaction, restrictions, writes
 from skep.manager.workloads.authorization.core.ownership import Owners, check_row
 from skep.manager.workloads.authorization.core.restrictions import Restriction
-from skep.manager.workloads.stacks.core.releases.changes import StackTransaction
+from skep.manager.workloads.stacks.core.releases.progress import StackTransaction
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.leaks import IN_BACKUP, IN_NOTIFICATION, IN_RESPONSE, IN_TASK
 from tests.sim.checkers.permissions import OTHER_STACK, STALE_AUTHOR, UNGRANTED

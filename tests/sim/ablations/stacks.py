@@ -13,7 +13,6 @@ from skep.manager.workloads.stacks.core import (
     dependencies,
     removal,
 )
-from skep.manager.workloads.stacks.core.releases import progress as release_progress
 from skep.manager.workloads.stacks.core.releases import (
     rollback,
     watch,
@@ -75,7 +74,7 @@ def _counting_separately(patch: pytest.MonkeyPatch) -> None:
 
 def _continuing_release(patch: pytest.MonkeyPatch) -> None:
     """Let a release continue after its stack has been taken down."""
-    patch.setattr(release_progress, "interrupt", lambda *_: None)
+    patch.setattr(removal, "interrupt", lambda *_: None)
 
 
 def _unordered_teardown(patch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,7 @@ from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_task
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.stacks.core.releases import opening
-from skep.manager.workloads.stacks.core.releases.status import read_report
+from skep.manager.workloads.stacks.core.releases.records import read_report
 from skep.stackfile import StackFileError
 from tests.order.plays import NAME, read_files
 from tests.trace.support.engines import Engines

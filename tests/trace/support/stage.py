@@ -69,8 +69,8 @@ from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import networks
-from skep.manager.workloads.stacks.core.continuation import handle_failure
 from skep.manager.workloads.stacks.core.releases import opening
+from skep.manager.workloads.stacks.core.releases.progress import handle_failure
 from skep.manager.workloads.stacks.preview_reaper import PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
 from skep.runtime.actor import Mailbox

@@ -14,7 +14,7 @@ from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.services import canary
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.stack_revisions import resolve_number
-from skep.manager.workloads.stacks.core.continuation import abort_canary
+from skep.manager.workloads.stacks.core.releases.progress import abort_canary
 
 
 def promote_service(tx: Transaction, request: PromoteServiceRequest) -> Service:

@@ -26,7 +26,8 @@ from skep.manager.orchestration.services.stopped import as_started, as_stopped, 
 from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core import teardown
+from skep.manager.workloads.stacks.core import removal
+from skep.manager.workloads.stacks.core.docker_stacks import with_completion
 from skep.manager.workloads.stacks.core.releases import records
 
 
@@ -192,12 +193,12 @@ def take_down_stack(tx: Transaction, request: StackServicesRequest) -> StackServ
     named = {_resolve_name(stack, name, specs) for name in request.services}
     named |= {row.name for row in _with_dependents(tx, [row for row in live if row.name in named])}
     names = {*named, *(job.name for name in named for job in step_jobs(specs[name]))}
-    teardown.check_not_updating(tx, stack, names)
+    removal.check_not_updating(tx, stack, names)
     services = [row for row in live if row.name in names or not named]
-    teardown.check_no_exclusive_run(tx, services)
+    removal.check_no_exclusive_run(tx, services)
     is_updating = bool(list_active(tx.releases_of(stack.id)))
     is_all = not named or (len(services) == len(live) and not is_updating)
-    teardown.take_down(tx, stack, services, is_all=is_all)
+    removal.take_down(tx, with_completion(tx, stack) if is_all else stack, services, is_all=is_all)
     changed = tuple(row.name for row in services)
     return StackServicesResponse(changed=changed, unchanged=tuple(sorted(named - {*changed})))
 

@@ -75,9 +75,9 @@ from skep.manager.workloads.resources.core.stack_revisions import (
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.resources.core.writers import check_writers, with_storage_notes
-from skep.manager.workloads.stacks.core.continuation import abort_canary
 from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
 from skep.manager.workloads.stacks.core.releases.opening import open_update
+from skep.manager.workloads.stacks.core.releases.progress import abort_canary
 
 NewId = Callable[[], str]
 

@@ -18,7 +18,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.endpoints.core.canary import divide_traffic
 from skep.manager.orchestration.services import canary as transitions
 from skep.manager.workloads.resources.core.evidence_sources import EvidenceSource
-from skep.manager.workloads.stacks.core.continuation import abort_canary
+from skep.manager.workloads.stacks.core.releases.progress import abort_canary
 
 OUTDATED_ROUTER = (
     "the ingress router does not count requests by revision; run 'skep ingress enable' again, "

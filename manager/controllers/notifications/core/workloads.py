@@ -26,7 +26,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running, may_serve, slots_of
 from skep.manager.orchestration.services.shared_networks import find_shared_network
 from skep.manager.workloads.resources.core.readiness import as_alone
-from skep.manager.workloads.stacks.core.releases.status import read_report
+from skep.manager.workloads.stacks.core.releases.records import read_report
 
 # Longer than a restart, and than the detection of a lost node that would explain the failure.
 FAILURE_DELAY_S = 30.0

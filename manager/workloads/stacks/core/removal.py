@@ -1,24 +1,32 @@
-"""Removes stacks, stopping their services in reverse dependency order."""
+"""Removes stacks or takes their services down, in reverse dependency order."""
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Collection, Container, Sequence
 
 from skep.domain.base import replace
 from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Config, Network, Secret, Service, Task
+from skep.domain.rows.releases import ReleaseKind, list_active
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import DependencyGraph
+from skep.domain.spec.service import StackSpec
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.files import remove_stack_files
-from skep.manager.workloads.resources.core.networks import remove_stack_networks
+from skep.manager.workloads.resources.core.networks import prune_networks, remove_stack_networks
+from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.stacks.core.releases import records
+from skep.manager.workloads.stacks.core.releases.opening import list_unfinished
+
+_INTERRUPTED = "the stack was taken down before the rollout completed"
 
 
 def remove(tx: Transaction, stack: Stack) -> None:
@@ -110,3 +118,77 @@ def has_live_tasks(view: View, name: str) -> bool:
 def _is_reachable(view: View, task: Task) -> bool:
     node = None if task.node_id is None else view.get(Node, task.node_id)
     return node is not None and node.state is not NodeState.DOWN
+
+
+def take_down(tx: Transaction, stack: Stack, services: Sequence[Service], *, is_all: bool) -> None:
+    """Start removing services. `continue_teardown` removes those that others depend on.
+
+    As with `docker compose down`, only the services are removed, and with the last one the
+    networks. The stack keeps its spec, revisions, configs, secrets and volumes, so its next deploy
+    continues from there.
+
+    With `is_all`, they are all of the stack's services, and its release in progress ends.
+    """
+    if is_all and not stack.is_down:
+        interrupt(tx, stack, _INTERRUPTED)
+        stack = replace(records.get_stack(tx, stack.id), down_revision=stack.revision)
+    leaving = tuple(dict.fromkeys((*stack.leaving, *(service.id for service in services))))
+    continue_teardown(tx, replace(stack, leaving=leaving, removed_by=author_of(tx)))
+
+
+def interrupt(tx: Transaction, stack: Stack, reason: str) -> None:
+    """End all releases of a stack that is taken down. Unfinished changes are not committed."""
+    for release in records.list_releases(tx, stack.id):
+        unfinished = list_unfinished(tx, release, tx.now_ns) if release.is_open else ()
+        if unfinished and release.kind is not ReleaseKind.ROLLBACK:
+            release = records.as_unreleased(release, unfinished)
+            if release.status.state.is_active:
+                record_failure(tx, stack, reason, number=release.number)
+        if release.is_open or release.watch is not None:
+            records.save(tx, records.as_committed(release, tx.now_ns))
+    update = stack.update
+    if update is not None and (update.state.is_active or update.state.is_paused):
+        state = UpdateState.ROLLBACK_PAUSED if update.state.is_rollback else UpdateState.PAUSED
+        update = replace(update, state=state, message=reason, finished_at_ns=tx.now_ns)
+        update = replace(update, services=(), removed=(), awaiting_promotion=())
+    tx.update(replace(stack, update=update, watch=None))
+
+
+def continue_teardown(tx: Transaction, stack: Stack) -> None:
+    """Remove the leaving services that no other leaving service needs any longer."""
+    own = [row for row in tx.all(Service) if row.stack_id == stack.id]
+    leaving = [row for row in own if row.id in stack.leaving or row.is_removing]
+    needed = find_needed(tx, stack, {row.name for row in leaving})
+    waiting = [row for row in leaving if row.name in needed and not row.is_removing]
+    for service in (row for row in leaving if row.name not in needed):
+        for row in (service, *runs_of(tx, service)):
+            mark_removed(tx, row)
+    stack = replace(stack, leaving=tuple(row.id for row in waiting))
+    if stack != tx.get(Stack, stack.id):
+        tx.update(stack)
+    if stack.is_down and not waiting:
+        prune_networks(tx, stack, StackSpec(name=stack.name))
+
+
+def check_not_updating(tx: Transaction, stack: Stack, names: Collection[str]) -> None:
+    """Raise CallError if a release in progress changes these services, or waits for them."""
+    updates = list_active(tx.releases_of(stack.id))
+    involved = {name for update in updates for name in update.list_names()}
+    waiting = {change.name for item in updates for change in item.services if change.is_waiting}
+    involved |= {item.on for item in stack.spec.dependencies if item.service in waiting}
+    for name in sorted(involved.intersection(names)):
+        raise failed_precondition(
+            f"the release in progress needs service {name!r}; finish or roll back the release, or "
+            f"take the whole stack down: skep down -p {stack.name}"
+        )
+
+
+def check_no_exclusive_run(tx: Transaction, services: Sequence[Service]) -> None:
+    """Raise CallError if one of the services runs a job that must not be interrupted."""
+    for service in services:
+        runs = () if service.job is None else service.job.active
+        if any(run.is_exclusive for run in runs) and has_live_tasks(tx, service.name):
+            raise failed_precondition(
+                f"job {service.name!r} is running, and interrupting it may corrupt data; wait for "
+                f"it to finish, or remove it first: skep service rm {service.name}"
+            )

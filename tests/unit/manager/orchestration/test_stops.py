@@ -21,7 +21,7 @@ from skep.manager.database.store.store import Store
 from skep.manager.orchestration.orchestrator.actor import Orchestrator
 from skep.manager.orchestration.orchestrator.core.downgrades import may_have_started
 from skep.manager.orchestration.stops import CAUSE_LIMIT, as_stopped, stop_task
-from skep.manager.workloads.stacks.core.continuation import handle_failure
+from skep.manager.workloads.stacks.core.releases.progress import handle_failure
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, service, task

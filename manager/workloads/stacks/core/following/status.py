@@ -12,12 +12,12 @@ from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.manager.database.store.core.authors import find_user, is_removed, principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.pause import is_cluster_paused
-from skep.manager.workloads.resources.core.outcomes import (
+from skep.manager.workloads.resources.core.stack_revisions import (
     OPEN_OUTCOMES,
     evaluate_service,
     list_stack_history,
+    revisions_of,
 )
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
 # Five polls, which is much longer than a leader change or a restart of the Git server takes.
 OVERDUE_AFTER_NS = 300 * SECOND_NS

@@ -24,8 +24,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.command import is_too_big, wire_size
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.workloads.resources.core.outcomes import list_service_history
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.stack_revisions import list_service_history, revisions_of
 from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover.plan import find_unfinished
 from skep.manager.workloads.stacks.core.releases import records

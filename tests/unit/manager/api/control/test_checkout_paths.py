@@ -22,7 +22,7 @@ from skep.errors import CallError
 from skep.manager.api.control.core.planning import plan_stack
 from skep.manager.workloads.mounts.core.path_survey import PathSurvey
 from skep.manager.workloads.mounts.core.project_mounts import resolve_mounts
-from skep.manager.workloads.stacks.core.teardown import take_down
+from skep.manager.workloads.stacks.core.removal import take_down
 from skep.stackfile import ParsedStack
 from skep.worker.engine.docker.core.project import as_read_only, as_seed
 from tests.support.ledger import build_ledger, copy_on

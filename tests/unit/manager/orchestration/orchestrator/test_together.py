@@ -21,7 +21,7 @@ from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.orchestrator.actor import Orchestrator
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.scheduler.actor import Scheduler
-from skep.manager.workloads.stacks.core.continuation import handle_failure
+from skep.manager.workloads.stacks.core.releases.progress import handle_failure
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.trace.support.life import GIB

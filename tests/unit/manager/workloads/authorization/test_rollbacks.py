@@ -23,7 +23,7 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.authorization.core import data, writes
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
-from skep.manager.workloads.stacks.core.continuation import abort_canary
+from skep.manager.workloads.stacks.core.releases.progress import abort_canary
 from skep.manager.workloads.stacks.core.releases.rollback import roll_back_alone
 from tests.trace.support.canaries import releasing
 from tests.unit.manager.api.control.deployers import (
