@@ -54,9 +54,10 @@ from skep.manager.orchestration.orchestrator.core.storage import (
 from skep.manager.orchestration.orchestrator.core.watchers import Watchers
 from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.services import ahead
-from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT, retire_numbers
 from skep.manager.orchestration.services.revisions import (
+    REVISION_HISTORY_LIMIT,
     latest_revision,
+    retire_numbers,
     spec_of,
 )
 from skep.manager.orchestration.volumes.member_data import record_image, record_writer

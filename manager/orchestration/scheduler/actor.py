@@ -47,7 +47,7 @@ from skep.manager.orchestration.scheduler.core.usage import (
     may_change_loss_advice,
 )
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations, encoded_size
-from skep.manager.orchestration.services.canary_status import select_track
+from skep.manager.orchestration.services.canary import select_track
 from skep.manager.orchestration.services.handovers import list_replaced
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
 from skep.runtime.actor import Mailbox

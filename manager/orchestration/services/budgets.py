@@ -1,4 +1,4 @@
-"""Finds the disruption budget that applies to a service, and the services that share it.
+"""Finds a service's disruption budget, the services that share it, and its safe-to-stop check.
 
 The orchestrator enforces the budget; see
 `skep.manager.orchestration.orchestrator.core.disruptions`.
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.members import budget_of
-from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.modes import REPLICAS_LIMIT
@@ -18,7 +18,7 @@ from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import DisruptionBudget, ServiceSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.group_rules import list_waiting
-from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 
 # A safe-to-stop check is enforced together with the budget, but does not imply a limit.
 _NO_LIMIT = DisruptionBudget(max_unavailable=REPLICAS_LIMIT)
@@ -85,3 +85,20 @@ def find_peers(view: View, service: Service) -> list[Service]:
         if existing.isdisjoint(graph.find_dependencies(name))
     )
     return sorted(peers, key=lambda peer: peer.name)
+
+
+def find_check_revision(view: View, service: Service, task: Task) -> Revision | None:
+    """Return the revision with the check that gates a task's stop, or None if there is no check.
+
+    The latest check applies, so that a deploy can add, fix or remove it. A task of another revision
+    keeps that revision's check in two cases. During a rollback, the restored check may be outdated.
+    And a deployer must not get to run commands in tasks that another user has defined.
+    """
+    latest = view.get(Revision, revision_id(service.id, service.revision))
+    if latest is not None and task.revision != service.task_revision:
+        own = latest_revision(view, service.id, task.revision)
+        is_trusted = latest.principal.is_admin or (own and own.principal == latest.principal)
+        is_rollback = service.update and service.update.state is UpdateState.ROLLBACK_STARTED
+        if is_rollback or (latest.spec.task.run.safe_to_stop and not is_trusted):
+            latest = own
+    return latest if latest is not None and latest.spec.task.run.safe_to_stop else None

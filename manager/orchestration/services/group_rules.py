@@ -1,4 +1,4 @@
-"""Applies the rules of `skep.domain.checks.groups` to the database, and pairs replica counts.
+"""Finds groups in the database, applies `skep.domain.checks.groups`, and pairs replica counts.
 
 A deploy changes its services one after another, so the rules apply to the specs that a stack will
 have once its update has finished. Until then, a dependent without an owner only waits.
@@ -7,17 +7,33 @@ have once its update has finished. Until then, a dependent without an owner only
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from skep.domain.checks.groups import GroupProblem, find_problems
-from skep.domain.groups import owners_of
-from skep.domain.rows.objects import Service
+from skep.domain.groups import Group, build_group, owner_of, owners_of
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ServiceSpec
+from skep.domain.updates import Obstacle, find_overlap_obstacle, has_state
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.groups import group_of
 from skep.manager.orchestration.services.scaling import scale
+
+
+def group_of(view: View, service: Service) -> Group | None:
+    """Return a service's group according to the current specs, or None if it shares nothing.
+
+    Services of other stacks are never members.
+    """
+    members = [service]
+    names = {service.name}
+    for member in members:
+        for other in (view.named(Service, owner_of(member.spec)), *view.dependents_of(member.name)):
+            if other and other.name not in names and other.stack_id == service.stack_id:
+                names.add(other.name)
+                members.append(other)
+    return build_group(member.spec for member in members) if len(members) > 1 else None
 
 
 def _is_member(view: View, service: Service) -> bool:
@@ -132,3 +148,30 @@ def pair_restored_counts(tx: Transaction, name: str) -> None:
         members = (service, *list_partners(tx, service))
         lead = min(members, key=lambda row: (row.spec.autoscale is None, row.spec.replicas))
         scale_partners(tx, lead)
+
+
+def find_dependent_obstacle(view: View, service: Service) -> Obstacle | None:
+    """Return why a dependent, direct or not, should not run in two instances of a slot at once."""
+    group = group_of(view, service)
+    if group is None:
+        return None
+    for name in (names := list(group.dependents_of(service.name))):
+        names += group.dependents_of(name)
+        row = view.named(Service, name)
+        if row is None or row.is_stopped:
+            continue
+        tasks = tuple(view.tasks_of_service(row.id))
+        is_declared = row.spec.update.order is not None
+        if not is_declared and (
+            has_state(row.spec, tasks) or find_overlap_obstacle(row.spec, tasks)
+        ):
+            return Obstacle(f"the dependent {name}, which must not run twice")
+    return None
+
+
+def list_failing_dependents(view: View, tasks: Iterable[Task]) -> tuple[str, ...]:
+    """Return the dependents that have tasks next to the healthy `tasks`, but no available one."""
+    healthy = (task for task in tasks if task.is_wanted and task.status.may_be_available)
+    bound = [dependent for task in healthy for dependent in view.tasks_bound_to(task.id)]
+    working = (t for t in bound if t.may_be_available or t.status.state is TaskState.COMPLETE)
+    return tuple(sorted({t.service_name for t in bound} - {t.service_name for t in working}))

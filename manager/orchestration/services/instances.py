@@ -20,7 +20,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, ServiceSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 
 Pending = Mapping[str, Sequence[ServiceSpec]]
 """By owner, the dependents that a deploy has not applied yet."""

@@ -18,7 +18,7 @@ from skep.domain.revisions import by_name, is_same_definition, is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.rows.updates import RevisionOutcome, UpdateState, UpdateStatus
 from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import (
     Port,
@@ -34,12 +34,11 @@ from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.database.store.core.authors import author_of, caller_principal, identify_user
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import canary_status, failed_images, shipments
-from skep.manager.orchestration.services.group_updates import (
+from skep.manager.orchestration.services import canary, failed_images, shipments
+from skep.manager.orchestration.services.group_rules import (
     find_dependent_obstacle,
     list_failing_dependents,
 )
-from skep.manager.orchestration.services.numbering import evaluate_ending, next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
 from skep.manager.orchestration.services.scaling import (
@@ -49,6 +48,9 @@ from skep.manager.orchestration.services.scaling import (
     with_writers,
 )
 from skep.manager.orchestration.services.stopped import as_started
+
+REVISION_HISTORY_LIMIT = 10
+"""The number of revisions that each stack and each service retains, unless it needs more."""
 
 
 def create(tx: Transaction, service: Service, release: int = 0) -> Service:
@@ -76,7 +78,7 @@ def change(
     An identical spec changes nothing, except that it resumes a paused update and starts a stopped
     service. A spec that differs only in its replica count scales the service, without a revision.
     With `is_rollback`, a job starts no run, and the spec is not released as a canary. `release` is
-    the number of the stack revision that the change applies, if any; see `numbering`.
+    the number of the stack revision that the change applies, if any; see `next_service_number`.
     """
     status = service.update
     if spec == service.spec:
@@ -86,7 +88,7 @@ def change(
         if status is None or not status.state.is_paused:
             return service
         resumed = replace(service, update=_new_update_status(tx, service, service))
-        resumed = canary_status.after_change(tx, service, resumed, is_rollback=is_rollback)
+        resumed = canary.after_change(tx, service, resumed, is_rollback=is_rollback)
         tx.update(resumed)
         return resumed
     is_scaling = is_same_release(service.spec, spec)
@@ -104,7 +106,7 @@ def change(
             # A restored spec counts as released at once, so a fix that fails returns to it.
             status = replace(status, base_revision=changed.revision)
         changed = replace(changed, update=status)
-        changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
+        changed = canary.after_change(tx, service, changed, is_rollback=is_rollback)
     tasks = tx.tasks_of_service(service.id)
     changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=not is_rollback)
     changed = pause_new_schedule(tx, service, changed)
@@ -274,7 +276,7 @@ def roll_back(  # noqa: PLR0913 - independent options
         rolled_back = replace(
             rolled_back, is_stopped=True, queued_at_ns=service.queued_at_ns, update=status
         )
-    rolled_back = canary_status.after_rollback(tx, service, rolled_back)
+    rolled_back = canary.after_rollback(tx, service, rolled_back)
     tasks = tx.tasks_of_service(service.id)
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=not automatic)
     tx.update(rolled_back)
@@ -548,7 +550,7 @@ def _add_revision(  # noqa: PLR0913 - the fields of the row
             predecessor=0 if old is None else old.revision,
             predecessor_outcome=None
             if old is None
-            else evaluate_ending(old, service, is_rollback=is_rollback),
+            else _evaluate_ending(old, service, is_rollback=is_rollback),
             spec=service.spec,
             task_revision=service.task_revision,
             note=note,
@@ -606,3 +608,57 @@ def limit_by_stack_revision(
     ):
         return principal.limited_by(entry.principal)
     return principal
+
+
+def next_stack_number(view: View, stack: Stack) -> int:
+    """Return the first number that neither a stack nor any of its services has used."""
+    used = (service.revision for service in view.all(Service) if service.stack_id == stack.id)
+    return max(stack.revision, stack.retired_revision, *used) + 1
+
+
+def next_service_number(view: View, service: Service, current: int, release: int) -> int:
+    """Return the number of a service's next revision.
+
+    A stack and its services share one sequence of numbers. A change that applies a stack revision
+    has that revision's number, however late it is applied. Any other change, such as `service
+    update`, takes the next number of the sequence. A number therefore means the same release
+    everywhere, and neither a stack's nor a service's numbers are consecutive.
+
+    Args:
+        view: The cluster state.
+        service: The service.
+        current: The service's revision, or 0 if it is being created.
+        release: The number of the stack revision that the change applies, or 0. A service's numbers
+            only increase, so it does not apply if the service has been changed since.
+    """
+    if release > current:
+        return release
+    stack = view.get(Stack, service.stack_id or "")
+    return current + 1 if stack is None else next_stack_number(view, stack)
+
+
+def retire_numbers(tx: Transaction, service: Service) -> None:
+    """Prevent the reuse of the numbers of a service that is being deleted."""
+    stack = tx.get(Stack, service.stack_id or "")
+    if stack is not None and service.revision > max(stack.revision, stack.retired_revision):
+        tx.update(replace(stack, retired_revision=service.revision))
+
+
+def _evaluate_ending(old: Service, new: Service, *, is_rollback: bool) -> RevisionOutcome | None:
+    """Return how a service's next revision ends its current one, or None if its rollout goes on."""
+    update, canary = old.update, old.canary
+    has_same_tasks = new.task_revision == old.task_revision
+    if canary is not None and canary.phase.keeps_stable and not has_same_tasks:
+        if is_rollback:
+            return RevisionOutcome.ABORTED
+        if canary.phase.is_undecided:
+            return RevisionOutcome.NEVER_PROMOTED
+        return RevisionOutcome.SUPERSEDED
+    is_finished = update is None or not (update.state.is_active or update.state.is_paused)
+    if has_same_tasks and not is_finished:
+        return None
+    if is_rollback:
+        return RevisionOutcome.ROLLED_BACK
+    if update is None or is_finished:
+        return RevisionOutcome.SUPERSEDED
+    return RevisionOutcome.FAILED if update.state.is_paused else RevisionOutcome.REPLACED

@@ -12,7 +12,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import DependencyGraph
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 
 
 def awaits_restored_dependency(view: View, service: Service) -> bool:

@@ -16,7 +16,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.order import Condition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 
 
 def as_started(service: Service, now_ns: int) -> Service:

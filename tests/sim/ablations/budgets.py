@@ -17,7 +17,6 @@ from skep.manager.orchestration.orchestrator.core import (
     reconcile,
     rollout,
     snapshot,
-    stop_checks,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from tests.sim.ablations.ablation import Ablation
@@ -28,12 +27,12 @@ UNSAFE = ("it is not safe to stop",)
 
 
 def _skip_check_in_rollback(patch: pytest.MonkeyPatch) -> None:
-    find = stop_checks.find_check
+    find = disruptions.find_check
 
     def find_check(snapshot: Snapshot, task: Task) -> Revision | None:
         return None if availability._is_automatic_rollback(snapshot) else find(snapshot, task)
 
-    patch.setattr(stop_checks, "find_check", find_check)
+    patch.setattr(disruptions, "find_check", find_check)
 
 
 def _returning(owner: object, name: str, result: Any) -> Callable[[pytest.MonkeyPatch], None]:
@@ -99,16 +98,16 @@ BUDGETS = {
         _returning(availability, "is_joining", False), SCRIPTED["all unready"], range(4), EXCEEDED
     ),
     "every voluntary stop passes the safe-to-stop check": Ablation(
-        _returning(stop_checks, "find_check", None), SCRIPTED["checked"], range(1), UNSAFE
+        _returning(disruptions, "find_check", None), SCRIPTED["checked"], range(1), UNSAFE
     ),
     "no check counts while a member is stopping": Ablation(
-        _returning(stop_checks, "has_stopping_member", False),
+        _returning(disruptions, "has_stopping_member", False),
         SCRIPTED["checked group"],
         range(4),
         UNSAFE,
     ),
     "the result of a safe-to-stop check expires": Ablation(
-        _returning(stop_checks, "is_expired", False), SCRIPTED["late result"], range(4), UNSAFE
+        _returning(disruptions, "is_expired", False), SCRIPTED["late result"], range(4), UNSAFE
     ),
     "an automatic rollback waits for the safe-to-stop check": Ablation(
         _skip_check_in_rollback, SCRIPTED["unsafe rollback"], range(2), UNSAFE

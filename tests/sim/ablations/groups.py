@@ -8,7 +8,6 @@ import pytest
 
 from skep.domain.rows.objects import Task
 from skep.manager.orchestration.orchestrator.core import (
-    coordination,
     eviction,
     following,
     progress,
@@ -105,12 +104,12 @@ GROUPS = {
         _ignore_other_instances, "no overlap", "alongside"
     ),
     "an owner's stop is subject to the budget of a dependent": _ablate(
-        _replace(coordination, "_check_dependent", lambda *_: ([], Wait())),
+        _replace(following, "_check_dependent", lambda *_: ([], Wait())),
         "budget of a dependent",
         "only slots",
     ),
     "a dependent's stop is subject to the budget of an owner": _ablate(
-        _replace(coordination, "_check_owner", lambda *_: ([], Wait())),
+        _replace(following, "_check_owner", lambda *_: ([], Wait())),
         "budget of an owner",
         "only slots",
     ),

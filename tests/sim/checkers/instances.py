@@ -19,7 +19,7 @@ from skep.domain.updates import find_overlap_obstacle, has_state
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.orchestration.services.revisions import spec_of
 from tests.sim.cluster.operator_services import has_host_port
 

@@ -17,7 +17,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.workloads.resources.core.status import service_view
 
 # A user who changes one service does not wait for its dependencies.

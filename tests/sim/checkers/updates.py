@@ -34,7 +34,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestration.scheduler.core.filters import AFFINITY
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.cluster.operator_services import has_host_port
 

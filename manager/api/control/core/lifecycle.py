@@ -18,9 +18,8 @@ from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
-from skep.manager.orchestration.services.group_rules import list_partners
-from skep.manager.orchestration.services.groups import group_of
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.group_rules import group_of, list_partners
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.orchestration.services.runs import mark_runs_replaced
 from skep.manager.orchestration.services.stopped import as_started, as_stopped, start_owners
 from skep.manager.orchestration.volumes.copies import is_waiting_for_data

@@ -42,8 +42,7 @@ from skep.manager.orchestration.orchestrator.core.slots import is_live, may_get_
 from skep.manager.orchestration.orchestrator.core.snapshot import list_provisional
 from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.budgets import find_budget
-from skep.manager.orchestration.services.canary import resume
-from skep.manager.orchestration.services.canary_status import select_track
+from skep.manager.orchestration.services.canary import resume, select_track
 from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.orchestration.services.runs import (
     check_manual_run,

@@ -40,7 +40,7 @@ from skep.manager.api.control.core.services import (
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.orchestration.services.stopped import start_owners

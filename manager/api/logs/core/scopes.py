@@ -17,7 +17,7 @@ from skep.domain.rows.users import User
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.errors import Rejected
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 

@@ -23,7 +23,7 @@ from skep.manager.controllers.routes.core.rule import Failure, Step
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.slots import is_running
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.workloads.resources.core.readiness import as_alone
 
 ROUTES_LIMIT = 5

@@ -21,7 +21,7 @@ from skep.manager.operations.core import claims
 from skep.manager.orchestration.orchestrator.core.slots import is_up_to_date
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 
 
 def has_replicas(service: Service) -> bool:

@@ -34,7 +34,7 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     slots_of,
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
-from skep.manager.orchestration.services.canary_status import as_failed, as_promoted
+from skep.manager.orchestration.services.canary import as_failed, as_promoted
 
 _EXITED = (TaskState.FAILED, TaskState.REJECTED, TaskState.COMPLETE)
 

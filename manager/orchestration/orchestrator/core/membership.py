@@ -16,7 +16,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import DesiredState
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.members import list_bound
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.orchestration.services.revisions import spec_of
 
 

@@ -51,7 +51,6 @@ from skep.manager.orchestration.orchestrator.core.canary import (
     split_tracks,
     stop_retired,
 )
-from skep.manager.orchestration.orchestrator.core.coordination import enforce_member_budgets
 from skep.manager.orchestration.orchestrator.core.desired_slots import (
     DesiredSlots,
     desired_slots,
@@ -67,6 +66,7 @@ from skep.manager.orchestration.orchestrator.core.eviction import (
     move_slot,
     replace_lost,
 )
+from skep.manager.orchestration.orchestrator.core.following import enforce_member_budgets
 from skep.manager.orchestration.orchestrator.core.holds import stop_held_slots
 from skep.manager.orchestration.orchestrator.core.membership import Membership
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan

@@ -48,12 +48,11 @@ from skep.manager.orchestration.scheduler.core.requirements import (
     is_pinned,
 )
 from skep.manager.orchestration.scheduler.core.task_requirements import TaskRequirements
-from skep.manager.orchestration.services.budgets import find_budget, find_peers
+from skep.manager.orchestration.services.budgets import find_budget, find_check_revision, find_peers
 from skep.manager.orchestration.services.handovers import awaits_predecessor
 from skep.manager.orchestration.services.oneshots import can_be_done
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.rollback_order import awaits_restored_dependency
-from skep.manager.orchestration.services.stop_checks import find_check_revision
 from skep.manager.orchestration.services.stopped import find_blocker
 from skep.manager.orchestration.volumes.copies import why_must_keep
 from skep.manager.orchestration.volumes.writers import previous_writers

@@ -10,7 +10,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_progressing
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 
 
 class Watchers:

@@ -16,8 +16,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.services.group_rules import list_waiting
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of, list_waiting
 
 PLANNED_REVISION = -1
 """The task revision of a member whose spec a deploy has yet to apply."""

@@ -35,8 +35,7 @@ from skep.manager.orchestration.scheduler.core.members import index_groups
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.task_requirements import VolumeUse
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.orchestration.services.group_rules import list_waiting
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of, list_waiting
 from skep.manager.orchestration.volumes.copies import (
     diverged_reason,
     locked_reason,

@@ -25,8 +25,11 @@ from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
-from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
-from skep.manager.orchestration.services.revisions import derive_principal, limit_by_stack_revision
+from skep.manager.orchestration.services.revisions import (
+    REVISION_HISTORY_LIMIT,
+    derive_principal,
+    limit_by_stack_revision,
+)
 
 # Maximum length of a message or a failure reason, in characters.
 TEXT_LIMIT = 500

@@ -17,7 +17,7 @@ from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.storage import storage_of
 from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.orchestration.volumes.copies import diverged_reason, list_diverged
 from skep.manager.workloads.resources.core.status import service_view
 

@@ -34,8 +34,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
-from skep.manager.orchestration.services.group_rules import list_partners
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of, list_partners
 from skep.manager.orchestration.services.handovers import leaves_gap
 from skep.manager.orchestration.services.revisions import needs_new_tasks
 from skep.manager.workloads.resources.core.readiness import unready_tasks

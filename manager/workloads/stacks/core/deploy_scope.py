@@ -29,7 +29,7 @@ from skep.manager.database.store.core.rejections import Rejection
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.mounts.core.project_mounts import find_undecided

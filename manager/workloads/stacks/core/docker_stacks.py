@@ -26,7 +26,7 @@ from skep.domain.tasktext import Text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     record_failure,

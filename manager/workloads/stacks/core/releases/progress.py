@@ -24,7 +24,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import act_for, audit_deferred, author_of
 from skep.manager.database.store.core.command import is_too_big, wire_size
 from skep.manager.database.store.core.transaction import R, Transaction
-from skep.manager.orchestration.services import canary, canary_status, failed_images, revisions
+from skep.manager.orchestration.services import canary, failed_images, revisions
 from skep.manager.orchestration.services.group_rules import list_partners, list_unpaired
 from skep.manager.workloads.authorization.core.audit import TEXT_LIMIT
 from skep.manager.workloads.authorization.core.writes import check_deferred_step, is_allowed
@@ -119,9 +119,7 @@ def abort_canary(tx: Transaction, service: Service, verdict: Text = "") -> Servi
     """Fail a canary or blue-green release. Without a verdict, the caller has requested that."""
     assert service.update is not None, service
     assert service.canary is not None, service
-    status = canary_status.as_failed(
-        service.update, verdict or f"aborted by {author_of(tx)}", tx.now_ns
-    )
+    status = canary.as_failed(service.update, verdict or f"aborted by {author_of(tx)}", tx.now_ns)
     marked = replace(service.canary, is_aborted_by_user=not verdict)
     return handle_failure(tx, canary.write_status(tx, replace(service, update=status), marked))
 

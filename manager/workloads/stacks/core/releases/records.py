@@ -19,7 +19,7 @@ from skep.domain.tasktext import Text
 from skep.manager.database.store.core.features import check_converted
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
+from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
 # A Docker client's deploy has a row for each service, and one command must be able to delete all.

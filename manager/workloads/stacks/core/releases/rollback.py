@@ -39,7 +39,7 @@ from skep.manager.orchestration.services.group_rules import (
     find_restore_problem,
     pair_restored_counts,
 )
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.orchestration.services.scaling import scale, with_count_of
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.resources.core.checks import mark_removed

@@ -19,7 +19,7 @@ from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.storage import SecretSpec
 from skep.manager.api.control.images import ImageResolver
 from skep.manager.controllers.git.actor import GitController
-from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
+from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.images.core.digests import Resolution
 from tests.support.inprocess.agents import Exit, Hold
 from tests.support.inprocess.cluster import ADDRESSES

@@ -26,7 +26,7 @@ from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
-from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
+from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.resources.core.volumes import rejection_reason, remove_volume
 from skep.worker.engine.docker.core.mounts import (

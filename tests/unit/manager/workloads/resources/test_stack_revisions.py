@@ -13,7 +13,7 @@ from skep.manager.api.control.core.stacks import (
     deploy_stack,
     remove_stack,
 )
-from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
+from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.resources.core.stack_revisions import (
     revisions_of,
 )

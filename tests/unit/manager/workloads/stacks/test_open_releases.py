@@ -26,7 +26,7 @@ from skep.manager.api.control.core.services import update_service
 from skep.manager.controllers.notifications.core import workloads
 from skep.manager.database.store.core import command
 from skep.manager.operations.core.derived import find_derived, list_derived
-from skep.manager.orchestration.services.numbering import REVISION_HISTORY_LIMIT
+from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.images.core.running import keep_images
 from skep.manager.workloads.stacks.core.releases import records
 from tests.trace.support.canaries import cluster, promote, web
