@@ -6,8 +6,8 @@ import pytest
 
 from skep.domain.rows.objects import Service
 from skep.manager.api.control.core import stacks
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.releases import opening, records, rollback, undo
+from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 from tests.trace.model.sequences import Run, Step, find_disagreement
 
 SEQUENCES = 60

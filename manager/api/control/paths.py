@@ -47,7 +47,7 @@ from skep.manager.workloads.mounts.core.path_survey import (
 )
 from skep.manager.workloads.mounts.core.stored_content import Digests, PartIds
 from skep.manager.workloads.resources.core.find import find
-from skep.manager.workloads.stacks.core.deploy_scope import plan_undo
+from skep.manager.workloads.stacks.core.releases.deploy_scope import plan_undo
 from skep.runtime.actor import run_concurrently
 from skep.runtime.env import Env
 

@@ -9,8 +9,8 @@ import pytest
 from skep.manager.workloads.authorization.core import groups as authorization
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.resources.core import groups
-from skep.manager.workloads.stacks.core.dependencies import GroupOrder
 from skep.manager.workloads.stacks.core.releases import progress
+from skep.manager.workloads.stacks.core.releases.dependencies import GroupOrder
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.group_changes import ACCEPTED, KEPT, MIXED, UNPAIRED
 

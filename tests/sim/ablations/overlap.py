@@ -6,7 +6,7 @@ import pytest
 
 from skep.domain.spec.order import DependencyGraph
 from skep.manager.orchestration.orchestrator.core import snapshot
-from skep.manager.workloads.stacks.core.dependencies import MonitorOverlap
+from skep.manager.workloads.stacks.core.releases.dependencies import MonitorOverlap
 from tests.sim.ablations.ablation import Ablation
 
 

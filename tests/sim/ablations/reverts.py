@@ -12,7 +12,7 @@ from skep.manager.orchestration.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
 from skep.manager.orchestration.ledger import reports
 from skep.manager.orchestration.services import ahead
-from skep.manager.workloads.stacks.core import dependencies
+from skep.manager.workloads.stacks.core.releases import dependencies
 from tests.sim.ablations.ablation import Ablation
 
 

@@ -13,7 +13,7 @@ from skep.manager.orchestration.dispatcher import draining
 from skep.manager.orchestration.dispatcher.core import dependencies
 from skep.manager.orchestration.endpoints.core import projection
 from skep.manager.orchestration.services import instances, listening
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 from tests.sim.ablations.ablation import Ablation
 
 _TOO_EARLY = ("before its servers", "while its owner serves")

@@ -9,11 +9,9 @@ from skep.manager.operations.recovery.core import progress
 from skep.manager.orchestration.orchestrator.core import downgrades
 from skep.manager.orchestration.services import revisions
 from skep.manager.workloads.authorization.core.previews import admission
-from skep.manager.workloads.stacks.core import (
-    dependencies,
-    removal,
-)
+from skep.manager.workloads.stacks.core import removal
 from skep.manager.workloads.stacks.core.releases import (
+    dependencies,
     rollback,
     watch,
 )

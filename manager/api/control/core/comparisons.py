@@ -18,7 +18,7 @@ from skep.manager.workloads.mounts.core.file_reports import PathQuery, query_dep
 from skep.manager.workloads.mounts.core.plan import find_previous
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.stack_revisions import resolve_number
-from skep.manager.workloads.stacks.core.deploy_scope import find_scope
+from skep.manager.workloads.stacks.core.releases.deploy_scope import find_scope
 
 
 def list_queries(tx: Transaction, request: Struct) -> list[PathQuery]:

@@ -44,7 +44,7 @@ from skep.manager.workloads.authorization.core.permissions import limited_user
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.resources.core.consequences import list_warnings
 from skep.manager.workloads.resources.core.files import create_config, create_secret
-from skep.manager.workloads.stacks.core.deploy_scope import find_scope, identify_rollback
+from skep.manager.workloads.stacks.core.releases.deploy_scope import find_scope, identify_rollback
 from skep.manager.workloads.stacks.core.releases.downgrades import (
     downgraded_services,
     with_rollback_notes,

@@ -68,10 +68,14 @@ from skep.manager.workloads.resources.core.stack_revisions import (
     check_git_commit,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
-from skep.manager.workloads.stacks.core import deploy_scope, docker_stacks, previews, removal
-from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
+from skep.manager.workloads.stacks.core import docker_stacks, previews, removal
 from skep.manager.workloads.stacks.core.handover.plan import plan_deploy, reject_deadlocks
 from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
+from skep.manager.workloads.stacks.core.releases.deploy_scope import (
+    DeployScope,
+    find_scope,
+    renumber,
+)
 from skep.manager.workloads.stacks.core.releases.downgrades import reject_downgrades
 from skep.manager.workloads.stacks.core.releases.opening import DeployOpening
 from skep.manager.workloads.stacks.core.releases.records import list_services
@@ -100,8 +104,8 @@ def deploy_stack(
     """
     request = auto_updates.complete_request(tx, request)
     scope = find_scope(tx, request)
-    renumber = partial(deploy_scope.renumber, whole=scope.spec, part=request.spec)
-    with rejections.rewriting(tx, renumber) if request.partial else nullcontext():
+    relabel = partial(renumber, whole=scope.spec, part=request.spec)
+    with rejections.rewriting(tx, relabel) if request.partial else nullcontext():
         request = replace(request, spec=scope.spec)
         check_stack(request.spec)
         check_git_commit(request.git_commit)

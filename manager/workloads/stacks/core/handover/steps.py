@@ -17,8 +17,8 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.scheduler.core.requirements import has_capacity
 from skep.manager.orchestration.stops import stop_task
 from skep.manager.workloads.resources.core.checks import mark_removed
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover import storage
+from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.releases.records import list_services
 
 # Per service and network. Each rename adds the address that clients may have resolved before it.

@@ -25,9 +25,9 @@ from skep.manager.database.store.core.command import is_too_big, wire_size
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.stack_revisions import list_service_history, revisions_of
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover.plan import find_unfinished
 from skep.manager.workloads.stacks.core.releases import records
+from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 
 Fields = Mapping[str, Any]
 

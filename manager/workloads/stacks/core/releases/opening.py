@@ -31,9 +31,9 @@ from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.group_rules import list_waiting
 from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import list_pending, record_ending
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
-from skep.manager.workloads.stacks.core.deploy_scope import DeployScope
 from skep.manager.workloads.stacks.core.releases import records, watch
+from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.releases.deploy_scope import DeployScope
 
 
 class DeployOpening:

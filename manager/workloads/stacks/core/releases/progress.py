@@ -37,7 +37,6 @@ from skep.manager.workloads.resources.core.groups import scale_partners
 from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import record_failure, record_partial
 from skep.manager.workloads.resources.core.writers import find_second_instance, find_writer_problem
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker, list_displaced
 from skep.manager.workloads.stacks.core.handover.steps import (
     advance_handovers,
     finish_handovers,
@@ -45,6 +44,10 @@ from skep.manager.workloads.stacks.core.handover.steps import (
     retire,
 )
 from skep.manager.workloads.stacks.core.releases import records, rollback, watch
+from skep.manager.workloads.stacks.core.releases.dependencies import (
+    DependencyChecker,
+    list_displaced,
+)
 from skep.manager.workloads.stacks.core.releases.opening import list_withdrawn
 from skep.manager.workloads.stacks.core.removal import continue_removal, continue_teardown
 

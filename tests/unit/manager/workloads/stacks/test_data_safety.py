@@ -28,11 +28,11 @@ from skep.domain.spec.storage import Mount
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.stacks.core import removal
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.manager.workloads.stacks.core.handover.steps import advance_handovers
 from skep.manager.workloads.stacks.core.previews import isolation, lifecycle
 from skep.manager.workloads.stacks.core.releases import downgrades
+from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.releases.progress import continue_stack
 from tests.support.ledger import build_ledger, copy_on, lost_with
 from tests.unit.manager.api.control.memorystore import MemoryStore, fail_release

@@ -17,7 +17,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import Port, ServiceMode, StackSpec, UpdatePolicy
 from skep.errors import CallError
 from skep.manager.workloads.stacks.core import docker_stacks
-from skep.manager.workloads.stacks.core.dependencies import DependencyChecker
+from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.releases.progress import apply_change, continue_stack
 from tests.unit.manager.build import node, task
 from tests.unit.manager.states import (
