@@ -31,6 +31,7 @@ from tests.trace.support.stacks import (
     job,
     migration,
     ordered_shop,
+    run,
     service,
     stack_update,
 )
@@ -422,3 +423,29 @@ def test_redeploying_rolled_back_spec_completes_stack_update(stage: Stage) -> No
     stage.run()
     assert stack_update(stage).state is UpdateState.COMPLETED
     assert stack_update(stage).services == ()
+
+
+def test_failed_run_does_not_fail_the_deploy_that_replaces_its_job(stage: Stage) -> None:
+    deploy_shop(stage)
+    stage.run_job("migrate")
+    stage.run()
+    end_migration(stage, success=False)
+    stage.deploy(ordered_shop(2, db=2))
+    run(stage)
+    assert stack_update(stage).state is UpdateState.COMPLETED
+    assert commands(stage, "web") == {"2"}
+
+
+def test_broken_version_has_no_deadline_while_its_fix_waits(stage: Stage) -> None:
+    def build(release: int) -> StackSpec:
+        spec = ordered_shop(release, service("proxy", release))
+        needs = (*spec.dependencies, after("proxy", "web", Condition.HEALTHY))
+        return replace(spec, dependencies=needs)
+
+    stage.deploy(build(1))
+    run(stage)
+    stage.fail("web.1")
+    stage.deploy(build(2))
+    stage.advance(3600.0)
+    run(stage)
+    assert stack_update(stage).state is UpdateState.COMPLETED

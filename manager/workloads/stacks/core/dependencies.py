@@ -460,8 +460,10 @@ class DependencyChecker:
             )
             if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
+            if self.is_waiting(dependency.on):
+                continue  # Its status is that of the version that this update replaces.
             if status is None or status.phase is Phase.REMOVING:
-                if not (self.is_waiting(dependency.on) or dependency.on in self._absent):
+                if dependency.on not in self._absent:
                     return dependency.on, "it was removed"
                 continue
             if status.phase is Phase.GAVE_UP:
