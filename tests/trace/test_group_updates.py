@@ -26,6 +26,7 @@ from skep.domain.tasktext import reveal
 from tests.trace.support.events import stage, status_of
 from tests.trace.support.groups import (
     GIB,
+    NEVER,
     STOP_FIRST,
     app,
     assert_paired,
@@ -258,3 +259,27 @@ def test_update_fails_if_a_slot_will_not_get_its_new_owner(stage: Stage) -> None
     assert versions(stage, "app") == [1, 1]
     assert status_of(stage, "app").state is UpdateState.ROLLBACK_COMPLETED
     assert "its owner vpn has exited" in reveal(status_of(stage, "app").message)
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+def test_late_slot_of_a_joining_service_serves_until_its_successor_is_ready(
+    stage: Stage, is_rejected: bool
+) -> None:
+    owner = vpn(replicas=2, mounts=(replace(DATA, source="data-{{.Task.Slot}}"),))
+    deploy(stage, owner)
+    stage.set_availability("n2", Availability.DRAIN)
+    settings: dict[str, Any] = {"replicas": 2, "restart": NEVER, "update": STOP_FIRST}
+    deploy(stage, owner, vpn(1, "app", **settings))
+    deploy(stage, owner, app(2, **settings))
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
+    [waiting] = (task for task in live(stage, "vpn") if task.node_id is None)
+    stage.remove_task(waiting.id)
+    run(stage)
+    assert sorted(versions(stage, "app")) == [1, 2]
+    stage.set_availability("n2", Availability.ACTIVE)
+    if is_rejected:
+        stage.settle()
+        [successor] = (task for task in live(stage, "app") if not task.status.is_up)
+        stage.report(successor, TaskState.REJECTED, "no such image")
+    run(stage)
+    assert sorted(versions(stage, "app")) == [1 if is_rejected else 2, 2]

@@ -229,7 +229,8 @@ def _choose_primary_revisions(
     if status is None or not (status.state.is_active or status.state.is_paused):
         # The update may have ended while the instance was lost.
         has_failed = slot is not None and status is not None and number in status.failed_slots
-        return () if has_failed else (target,)
+        is_late = slot is not None and slot.is_serving and slot.current.revision != target
+        return () if has_failed or is_late else (target,)
     if slot is not None:
         return ()
     started = [task for task in snapshot.tasks_in_slot(number) if _was_started(task)]

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import DesiredState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text, join_text
@@ -65,6 +65,7 @@ from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 NAMED_LIMIT = 5
 # How often to re-check whether a slot can be placed.
 PLACEMENT_RECHECK_NS = 10 * SECOND_NS
+_EXITED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
 @dataclass(frozen=True)
@@ -134,11 +135,27 @@ def _await_dependency(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan)
 def _update_late_slots(
     snapshot: Snapshot, status: UpdateStatus, slots: Mapping[int, Slot], plan: Plan
 ) -> UpdateStep:
+    if snapshot.instances and (missed := [s for s in slots.values() if _was_missed(s, status)]):
+        for slot in missed:
+            _update_slot(snapshot, slot, status.policy, plan)
+        return UpdateStep(frozenset(slot.number for slot in missed))
     if not any(is_held_back(snapshot, s) or is_crowded(snapshot, s) for s in slots.values()):
         return UpdateStep()
     updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
     budget = _free_parallelism(status, updates)
     return UpdateStep(frozenset(_hand_over(snapshot, status, updates, plan, budget)))
+
+
+def _was_missed(slot: Slot, status: UpdateStatus) -> bool:
+    """Return whether a dependent's slot serves an earlier revision, and has not tried the new one.
+
+    Its instance was lost during the update, or its successor was stopped along with an owner.
+    """
+    last = slot.tasks[-1]
+    has_failed = slot.number in status.failed_slots or (
+        last.revision == slot.target and last.status.state in _EXITED
+    )
+    return slot.is_serving and slot.current.revision != slot.target and not has_failed
 
 
 # ---------------------------------------------------------------------------- overall status
