@@ -108,6 +108,7 @@ SCENARIOS = {
     "budgets": "tests.sim.scenarios.budgets:budgets",
     "claims": "tests.sim.scenarios.claims:claims",
     "operation-storm": "tests.sim.scenarios.operation_storm:operation_storm",
+    "empty-recovery": "tests.sim.scenarios.operation_storm:empty_recovery",
     "moves": "tests.sim.scenarios.moves:moves",
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "reboots": "tests.sim.scenarios.reboots:reboots",

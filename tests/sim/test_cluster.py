@@ -250,6 +250,7 @@ STEPS = (
     "survivors",
     "no-retain-restore",
     "stranded-restore",
+    "empty-recovery",
     "handovers",
     "stable-addresses",
     "overlapping-monitors",

@@ -33,7 +33,6 @@ class Stage:
         self.cluster, self.world, self.patch = cluster, cluster.world, patch
         self.scene = Scene(cluster, is_calm=False)
         self.scene.machines.is_foreign = lambda name: not name.startswith(f"{STACK}_")
-        cluster.checker.data.on_discard = self.scene.machines.forget_writes
         self.until = 0.0
         self._barrier = asyncio.Barrier(workloads + 1)
 

@@ -103,6 +103,8 @@ class Machines:
         """Returns whether a service belongs to another workload, which checks its own data."""
         self._cluster, self._world, self._is_calm = cluster, cluster.world, is_calm
         self._last_write: dict[str, int] = {}
+        self._discarded: set[str] = set()
+        """The volumes that may be empty, until their next write."""
         self._staged: dict[tuple[str, str], int] = {}
         self._was_staged: set[tuple[str, str]] = set()
         self._out_of_service: set[str] = set()
@@ -122,6 +124,7 @@ class Machines:
     def forget_writes(self, volume: str) -> None:
         """Record that the operator has given up a volume's data."""
         self._last_write.pop(volume, None)
+        self._discarded.add(volume)
 
     def find_copy(self, machine: str, volume: str) -> Directory | None:
         """Return a machine's copy of a volume, if it has one."""
@@ -168,6 +171,7 @@ class Machines:
             self._cluster.checker.data.write(process, is_single=is_single)
             for directory in (mounted.directory for mounted in process.mounts):
                 self.homes[directory.name] = directory
+                self._discarded.discard(directory.name)
                 self._last_write[directory.name] = max(directory.generations)
 
     def _check_start(
@@ -305,7 +309,8 @@ class Machines:
             case jobs.StageArchive():
                 self._staged[key] = own
             case jobs.Stage():
-                self._staged[key] = own if job.action.snapshot_id else _INCOMPLETE
+                is_complete = job.action.snapshot_id or job.volume.name in self._discarded
+                self._staged[key] = own if is_complete else _INCOMPLETE
             case jobs.Swap() if key in self._staged:
                 self._fill(worker, job.volume.name, self._staged.pop(key))
             case jobs.LoadDump() | jobs.ImportDump():

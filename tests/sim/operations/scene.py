@@ -115,6 +115,7 @@ class Scene:
         self.observers: list[Callable[[Operation], None]] = [self._judge_soon]
         self.is_held: Callable[[Operation], bool] = lambda _: False
         self.cluster.checker.operations.observers = self.observers
+        self.cluster.checker.data.on_discard = self.machines.forget_writes
         self._watched: dict[str, Started] = {}
 
     @property

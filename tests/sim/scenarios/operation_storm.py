@@ -10,14 +10,17 @@ import asyncio
 import contextlib
 
 from skep.client.errors import ClientError
+from skep.domain.messages.restores import RecoveryAction
 from skep.domain.rows.nodes import Availability
 from tests.sim.cluster.cluster import MANAGERS, calm_workers, make_nemesis
 from tests.sim.environment.world import World
-from tests.sim.operations.scene import TARGETS, Scene, open_scene
+from tests.sim.operations.scene import INCOMING, TARGETS, Scene, open_scene
 from tests.sim.operations.starters import back_up_all, get_starter, list_kinds
 from tests.sim.scenarios.claims import wait_for_operations
 
 STORM_S = 45.0
+# Long enough for a node to be marked as down, or to register again.
+OUTAGE_S = 15.0
 # A phase may wait half an hour for a task that a fault has kept from starting.
 ENDED_WITHIN_S = 2000.0
 
@@ -39,6 +42,19 @@ async def operation_storm(world: World) -> None:
         await world.eventually(
             "operations leave nothing behind", lambda: not scene.find_leftover(), within_s=60.0
         )
+
+
+async def empty_recovery(world: World) -> None:
+    """Remove a node with a volume, and start empty although it has returned with the files."""
+    async with open_scene(world) as scene:
+        cluster, client = scene.cluster, scene.client
+        cluster.isolate(INCOMING.node)
+        await asyncio.sleep(OUTAGE_S)
+        await client.nodes.remove(INCOMING.node, force=True)
+        world.network.heal_all()
+        await asyncio.sleep(OUTAGE_S)
+        await client.restores.recover(INCOMING.volume, RecoveryAction.EMPTY, node=INCOMING.node)
+        await scene.settle()
 
 
 async def request_operation(scene: Scene, number: int) -> None:
