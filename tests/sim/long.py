@@ -197,6 +197,7 @@ SCENARIOS = {
     "standby": "tests.sim.scenarios.standby:standby",
     "history": "tests.sim.scenarios.history:history",
     "canary-evidence": "tests.sim.scenarios.canary_evidence:canary_evidence",
+    "replaced-canary": "tests.sim.scenarios.canaries:replaced_canary",
     "callers": "tests.sim.scenarios.callers:callers",
     "undecided": "tests.sim.scenarios.undecided:undecided",
     "judged-canaries": "tests.sim.scenarios.judged_canaries:judged_canaries",

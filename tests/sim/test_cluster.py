@@ -255,6 +255,7 @@ STEPS = (
     "stable-addresses",
     "overlapping-monitors",
     "clock-jumps",
+    "replaced-canary",
     "group-changes",
     "git-after-revert",
     "notifications",

@@ -41,12 +41,6 @@ class InstanceChecker:
             for key, cause in self._interrupted.items()
             if _is_still_down(tables, *key, *cause)
         }
-        # One command may also contain a later request, whose spec did not apply to the stop.
-        rows = ((change.old, change.row) for change in changes)
-        if any(
-            isinstance(a, Service) and isinstance(b, Service) and a.spec != b.spec for a, b in rows
-        ):
-            return
         for change in changes:
             old, new = change.old, change.row
             is_stop = isinstance(new, Task) and new.desired_state is DesiredState.SHUTDOWN
@@ -66,6 +60,8 @@ class InstanceChecker:
         if any(_may_serve(t) for t in (*slot, *written) if t.name == old.name and t.id != old.id):
             return
         members = [row for name in group.members if (row := tables.named(Service, name))]
+        if any(_changes_spec(change, group) for change in changes):
+            return  # The command also contains a later request, which did not apply to the stop.
         if old.id in self._given_up or _is_unavoidable(tables, old, members, slot):
             return
         context = f"instance of {old.name} stops serving ({old.id} of revision {old.revision})"
@@ -89,6 +85,14 @@ class InstanceChecker:
         if 0 < status.policy.parallelism <= len(down):
             self._fail(f"{context}: slots {down} of its group are already updating")
         self._interrupted[key] = service.name, status.started_at_ns
+
+
+def _changes_spec(change: Change, group: Group) -> bool:
+    """Return whether a change gives another spec to a current or former member of a group."""
+    old, new = change.old, change.row
+    if not (isinstance(old, Service) and isinstance(new, Service)) or old.spec == new.spec:
+        return False
+    return any(name in group.members for name in (new.name, *owners_of(old.spec)))
 
 
 def _may_serve(task: Task) -> bool:

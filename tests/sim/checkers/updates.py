@@ -366,8 +366,8 @@ class UpdateChecker:
         or if its constraints exclude the node that has its data.
         """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
-        if tasks[-1].owner_task_ids and not tasks[-1].status.is_up:
-            return True  # It may be waiting for its owners.
+        if not tasks[-1].status.is_up and not all(map(self._serves, tasks[-1].owner_task_ids)):
+            return True  # It is waiting for an owner.
         if service.id in self._members and tasks[-1].node_id is None:
             return True  # Another member may not fit.
         if tasks[-1].pinned_node_id is not None:
@@ -398,6 +398,9 @@ class UpdateChecker:
                 for task in self._tasks[service.id].values()
             )
         )
+
+    def _serves(self, task_id: TaskId) -> bool:
+        return any(is_serving(rows[task_id]) for rows in self._tasks.values() if task_id in rows)
 
     def _takes_no_tasks(self, node_id: NodeId) -> bool:
         node = self._nodes.get(node_id)

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from skep.client import ClientError
 from skep.domain.base import NodeId, TaskId
 from skep.domain.identity import current_caller
 from skep.domain.messages.session import Assignment
@@ -320,6 +321,7 @@ class SimCluster:
                 # A removed task no longer holds its slot.
                 if (
                     is_same
+                    and not _run_side_by_side(running, assignment)
                     and not self.checker.is_removed(running.task.id)
                     and self.checker.updates.was_unwanted_before(running.task.id, task.id)
                 ):
@@ -409,6 +411,12 @@ class SimCluster:
             )
 
 
+def _run_side_by_side(old: Assignment, new: Assignment) -> bool:
+    """Return whether two tasks are of different revisions in a canary or blue-green release."""
+    has_canary = old.spec.canary.is_enabled or new.spec.canary.is_enabled
+    return has_canary and old.task.revision != new.task.revision
+
+
 async def run_operator(cluster: SimCluster, until: float, machine: str = "operator") -> Operator:
     """Start an operator on a dedicated machine."""
     workers = [worker.name for worker in cluster.workers]
@@ -417,7 +425,14 @@ async def run_operator(cluster: SimCluster, until: float, machine: str = "operat
     )
     operator.storage.is_used = cluster.has_storage
     env = cluster.world.node(machine).boot()
-    env.spawn("operator", operator.run(env, until))
+
+    async def run() -> None:
+        try:
+            await operator.run(env, until)
+        except ClientError as error:
+            cluster.world.problem(f"violation: a valid request has failed: {error}")
+
+    env.spawn("operator", run())
     return operator
 
 

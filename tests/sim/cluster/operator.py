@@ -70,6 +70,7 @@ CALL_DEADLINE_S = 8.0
 # Small enough that everything fits on one worker, so the cluster can always converge.
 SERVICES_LIMIT = 4
 POLL_INTERVAL_S = 1.0
+UNSUPPORTED_HANDOVERS = ("during the unfinished handover", "cannot split, merge or swap storage")
 
 IN_PROGRESS = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 PAUSED = (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
@@ -413,13 +414,23 @@ class Operator:
             prune=True,
             accept_new_storage=True,
         )
-        with _unless_second_writer(*services):
+        with _unless_second_writer(*services), self._unless_handover_is_rejected():
             response = await self._call_until_definite(
                 caller, "DeployStack", request, DeployStackResponse
             )
             self.networks.wanted[STACK_NETWORK.name] = STACK_NETWORK
             self._stack.record_deploy(services, response)
             self.acknowledged += 1
+
+    @contextlib.contextmanager
+    def _unless_handover_is_rejected(self) -> Generator[None]:
+        """Accept that random aliases and volumes may need a handover that takes two deploys."""
+        try:
+            yield
+        except FailedPrecondition as error:
+            if not any(text in error.message for text in UNSUPPORTED_HANDOVERS):
+                raise
+            self._world.trace.note("operator", f"rejected: {error}")
 
     async def _drain(self, caller: Caller) -> None:
         name = self._rng.choice(self._workers)

@@ -60,7 +60,7 @@ async def run_workloads(world: World, names: Sequence[str], *, has_faults: bool)
     """Run the named workloads in one cluster."""
     with errors_are_problems(world), patch_restic(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(fencing, "DEFAULT_STOP_AFTER_NS", STOP_AFTER_S * SECOND_NS)
-        cluster = SimCluster(world, has_storage=True)
+        cluster = SimCluster(world, is_calm=not has_faults, has_storage=True)
         for worker in cluster.workers:
             worker.volumes.connect_storage(network_mount=worker is not cluster.workers[-1])
         track_features(cluster)
@@ -132,13 +132,7 @@ async def _lose_machine(stage: Stage, nemesis: Nemesis) -> None:
 async def _repair(stage: Stage) -> None:
     """Activate all nodes, give up the data of removed nodes, and let all operations end."""
     cluster, client = stage.cluster, stage.client
-
-    def are_ready() -> bool:
-        leader = cluster.leader()
-        sessions = leader.leader.dispatcher if leader else None
-        return sessions is not None and sessions.session_count == len(cluster.workers)
-
-    await stage.world.eventually("all nodes return", are_ready, within_s=storms.CONVERGED_WITHIN_S)
+    await storms.wait_for_nodes(cluster)
     # An operation may need an active node, and may drain one.
     for is_last in (False, True):
         for worker in cluster.workers:

@@ -152,8 +152,7 @@ async def run_users(stage: Stage) -> None:
     await admin.users.set_quota(USER.id, Quota())
     await stacks.wait_for_update(world, cluster, name)
     await release(can_fail=False)
-    await stacks.wait_for_update(world, cluster, name)
-    stacks.check_stack_consistent(world, cluster, name)
+    await stacks.wait_for_success(world, cluster, name)
 
 
 async def run_jobs(stage: Stage) -> None:
@@ -195,7 +194,7 @@ async def run_members(stage: Stage) -> None:
     await stage.repeat(act, rng, 6.0)
     await stacks.wait_for_update(world, stage.cluster, budgets.STACK)
     await operator.deploy()
-    await stacks.wait_for_update(world, stage.cluster, budgets.STACK)
+    await stacks.wait_for_success(world, stage.cluster, budgets.STACK)
     await world.eventually("all members are available", model.is_settled, within_s=WITHIN_S)
 
 

@@ -74,6 +74,22 @@ async def canaries(world: World) -> None:
         await _wait_until_released(cluster, stable)
 
 
+async def replaced_canary(world: World) -> None:
+    """Replace a canary that is slow to stop. Without faults, no slot may stop serving."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, is_calm=True, managers=1)
+        client = await start_cluster(cluster)
+        await client.networks.create(NetworkSpec(name="front"))
+        stable = (await client.services.create(SPEC)).task_revision
+        await _wait_until_released(cluster, stable)
+        for release in ("r1", "r2"):
+            new = await start_release(client, SPEC.name, release, POLICIES[1], Bad.STOP)
+            await _wait_for_both(cluster, stable, new)
+            # On the same node, the next canary would wait for this one to exit.
+            for process in (row for row in cluster.list_running() if row.task.revision == new):
+                await client.nodes.update(process.machine, availability=Availability.PAUSE)
+
+
 async def start_release(
     client: Cluster, name: str, release: str, policy: CanaryPolicy, bad: Bad | None = None
 ) -> int:

@@ -15,7 +15,7 @@ from skep.client.errors import ClientError
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import ResolveImage
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import Placement, StackSpec
 from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
@@ -33,7 +33,8 @@ STORM_S = 60.0
 # Some outages end before a fenced task may be replaced, and some after.
 OUTAGE_S = (5.0, 45.0)
 REPAIRS = 3
-REPAIRED_WITHIN_S = 30
+# Includes up to 200 s for which a task must stay healthy after a crash loop.
+REPAIRED_WITHIN_S = 240
 
 
 async def data_storm(world: World) -> None:
@@ -195,14 +196,17 @@ async def repair_databases(cluster: SimCluster, operator: DataOperator) -> None:
             await asyncio.sleep(1.0)
             if not _describe(cluster, operator):
                 return
-    # After a crash loop, a task must stay healthy for a period that can outlast the attempts above.
-    tasks = [task for task in read_tables(cluster).all(Task) if task.status.is_available]
-    if period_ns := max((task.steady_after_ns for task in tasks), default=0):
-        await asyncio.sleep(period_ns / SECOND_NS)
-        if not errors and not _describe(cluster, operator):
-            return
+            if _needs_decision(cluster):
+                break  # A node has only now reported what happened to its disk.
+        else:
+            break
     problems = (*errors, *_describe(cluster, operator))
     raise Violation(f"not converged: {'; '.join(problems)}")
+
+
+def _needs_decision(cluster: SimCluster) -> bool:
+    ledgers = (row.ledger for row in read_tables(cluster).all(Volume) if row.lock is None)
+    return any(ledger.losses or ledger.diverged for ledger in ledgers)
 
 
 def _describe(cluster: SimCluster, operator: DataOperator) -> list[str]:

@@ -37,6 +37,7 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios import storms
 from tests.sim.scenarios.claims import wait_for_operations
 from tests.sim.scenarios.moves import start_transfer
+from tests.sim.scenarios.stacks import wait_for_success
 from tests.sim.scenarios.updates import start_cluster
 
 STACK = "apps"
@@ -84,6 +85,7 @@ async def _run(world: World, *, is_calm: bool) -> None:
             await asyncio.gather(operator.run(world.now() + STORM_S), nemesis.run(STORM_S))
             nemesis.heal()
         calm_workers(cluster)
+        await storms.wait_for_nodes(cluster)
         await operator.repair()
         await converge(cluster, storms.CONVERGED_WITHIN_S)
 
@@ -153,7 +155,7 @@ class GroupOperator:
                 await action(name)
 
     async def repair(self) -> None:
-        """Activate all nodes, and deploy good releases until a deploy has succeeded."""
+        """Activate all nodes, and deploy a good release, which must succeed once it is accepted."""
         world = self._cluster.world
         for _ in range(REPAIR_ATTEMPTS):
             with self._tolerate_errors():
@@ -165,10 +167,10 @@ class GroupOperator:
                 self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
                 await self.deploy()
                 await self._wait_for_deploy()
-                if all(row.is_updated for row in self._list_services()):
-                    return
+                await wait_for_success(world, self._cluster, STACK)
+                return
             await asyncio.sleep(5.0)
-        world.trace.note("operator", "no deploy has succeeded")
+        raise Violation("no deploy was accepted")
 
     async def _activate(self) -> None:
         for worker in self._cluster.workers:

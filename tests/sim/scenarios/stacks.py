@@ -30,7 +30,7 @@ from skep.domain.spec.service import (
 )
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import Bad, with_release
-from tests.sim.environment.world import SimNode, World
+from tests.sim.environment.world import SimNode, Violation, World
 from tests.sim.scenarios.returning_nodes import inject_fault
 from tests.sim.scenarios.updates import start_cluster
 
@@ -123,6 +123,15 @@ async def wait_for_update(world: World, cluster: SimCluster, name: str = "") -> 
         return stack is not None and stack.update is not None and not stack.update.state.is_active
 
     await world.eventually("the update finishes", is_over, within_s=OVER_WITHIN_S)
+
+
+async def wait_for_success(world: World, cluster: SimCluster, name: str) -> None:
+    """Wait for a good release on a healthy cluster. Raises Violation unless it completes."""
+    await wait_for_update(world, cluster, name)
+    stack = _stack(cluster, name)
+    if stack and stack.update and stack.update.state is not UpdateState.COMPLETED:
+        raise Violation(f"a good release of {name} has failed: {stack.update.message}")
+    check_stack_consistent(world, cluster, name)
 
 
 def check_stack_consistent(world: World, cluster: SimCluster, name: str = "") -> None:

@@ -167,6 +167,17 @@ async def converge(cluster: SimCluster, operator: Operator) -> float:
     return elapsed_s
 
 
+async def wait_for_nodes(cluster: SimCluster) -> None:
+    """Wait until every worker has a session with the leader."""
+
+    def are_ready() -> bool:
+        leader = cluster.leader()
+        sessions = leader.leader.dispatcher if leader else None
+        return sessions is not None and sessions.session_count == len(cluster.workers)
+
+    await cluster.world.eventually("all nodes return", are_ready, within_s=CONVERGED_WITHIN_S)
+
+
 async def empty(cluster: SimCluster, operator: Operator) -> None:
     """Occasionally remove everything, and check that all resources are released."""
     if cluster.world.rng("end").random() >= TEARDOWN_PROBABILITY:
