@@ -463,6 +463,8 @@ class DependencyChecker:
             )
             if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
+            if self.is_waiting(dependency.on) or dependency.on in self._due:
+                continue  # Its status is that of a version that is about to be replaced.
             if status is None or status.phase is Phase.REMOVING:
                 expected = {item.name for item in self._summary.services if item.is_waiting}
                 if dependency.on not in expected | self._absent:
