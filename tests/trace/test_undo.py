@@ -36,8 +36,10 @@ from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
+from skep.manager.orchestration.services.group_rules import list_waiting
 from skep.manager.workloads.resources.core.stack_revisions import list_stack_history
 from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.stacks.core.releases import records
 from skep.manager.workloads.stacks.core.releases.records import read_report
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.events import stage
@@ -651,3 +653,28 @@ def test_abort_leaves_a_database_to_its_later_release(stage: Stage) -> None:
     abort(stage)
     assert specified(stage) == {"api": 1, "db": 2, "web": 3}
     assert stage.service("db").spec.task.run.env == LABEL
+
+
+def test_paused_hotfix_does_not_hide_the_waiting_changes_of_a_canary(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, api(version), web(version), service("worker"), dependencies=NEEDS_API)
+    stage.deploy(shop(service("worker", CRASHING)), partial=True, keep_on_failure=True)
+    run(stage)
+    assert list_waiting(stage.stack()) == {"web": web(2)}
+    reported = records.read_report(stage.store.tables, stage.stack()).stack.update
+    assert reported is not None
+    assert (reported.state, reported.failed) == (UpdateState.PAUSED, "worker")
+
+
+def test_deploy_fails_if_an_earlier_release_of_its_specs_is_rolled_back_first(stage: Stage) -> None:
+    deploy(stage, service("api", 1), web(1))
+    for version in (1, 2):
+        stage.deploy(shop(service("api", CRASHING), web(version)))
+    run(stage, stalled=["web"])
+    run(stage)
+    assert serving(stage) == ["1", "2"]
+    tables = stage.store.tables
+    services = [service_view(tables, row) for row in tables.all(Service)]
+    view = records.read_report(tables, stage.stack(), 3).evaluate(services)
+    with pytest.raises(RolledBack, match="api failed"):
+        StackWaiter(0.0, revision=3).is_done(view, 0.0)

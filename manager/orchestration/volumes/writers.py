@@ -134,9 +134,11 @@ def _excluding_tasks(view: View, service: Service, homes: Container[NodeId] = ()
 def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:
     """Return the specs that the stack's services will have once their dependencies are met."""
     stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
-    if stack is None or stack.update is None or stack.update.state.is_rollback:
+    if stack is None or stack.update is None:
         return {}
-    waiting = {change.name for change in stack.update.services if change.is_waiting}
+    # Apart from a service that a rollback recreates, each waiting change belongs to a deploy.
+    changes = (c for c in stack.update.services if c.before or not stack.update.state.is_rollback)
+    waiting = {change.name for change in changes if change.is_waiting}
     return {spec.name: spec for spec in stack.spec.services if spec.name in waiting}
 
 

@@ -92,7 +92,7 @@ class Workloads:
         return partial(describe_service, self._view, service, self._now_ns)
 
     def _check_release(self, stack: Stack) -> Condition:
-        key, update = f"release/{stack.id}", stack.update
+        key, update = f"release/{stack.id}", read_report(self._view, stack).stack.update
         deploy = stack.last_deploy
         if update and deploy and deploy.rollback_message and not update.failed:
             # The stack has the status of another release, which has outlasted that rollback.

@@ -125,7 +125,7 @@ class DeployOpening:
 
     def _has_new_verdict(self, old: Stack) -> bool:
         """Return whether a deploy without changes accepts a rollback, or awaits more services."""
-        update, last = old.update, old.last_deploy
+        update, last = records.read_report(self._tx, old).stack.update, old.last_deploy
         if update is None or update.state is UpdateState.ROLLBACK_STARTED:
             return False
         is_wider = last and last.is_partial and update.state.is_active and not self._request.partial
@@ -422,12 +422,8 @@ def _list_restarts(
             continue
         # A restart would run a job, or disturb another release. A member follows its owner anyway.
         is_busy = service.name in pending or service.canary is not None
-        if (
-            is_busy
-            or service.is_stopped
-            or service.spec.schedule
-            or on.name in owners_of(service.spec)
-        ):
+        is_idle = service.is_stopped or service.spec.schedule is not None
+        if is_busy or is_idle or on.name in owners_of(service.spec):
             continue
         cause = changed[on.name]
         row = view.get(Revision, revision_id(on.id, cause.before or 0))

@@ -155,9 +155,8 @@ def _take_step(tx: Transaction, release: Release, take: _Step) -> int | None:
     step.merge(scoped)
     after = records.get_stack(step, stack.id)
     is_rollback = after.revision != stack.revision or release.status.state.is_rollback
-    if after.spec != stack.spec or any(
-        kind in step.kinds for kind in (Service, Network, Config, Secret)
-    ):
+    has_effect = any(kind in step.kinds for kind in (Service, Network, Config, Secret))
+    if has_effect or after.spec != stack.spec:
         action = "AutomaticRollback" if is_rollback else "ContinueDeploy"
         try:
             _check_size(step)

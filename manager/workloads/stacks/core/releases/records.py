@@ -203,7 +203,8 @@ def _summarize(tx: Transaction, changed: Release, *, was_shown: bool) -> None:
     stack = get_stack(tx, changed.stack_id)
     releases, update, deploy = list_releases(tx, stack.id), stack.update, stack.last_deploy
     if shown := list(filter(_is_shown, releases)):
-        update = merge_statuses(shown)
+        # The scheduler and the admission checks expect waiting changes only of an active update.
+        update = _merge_statuses(shown, [row for row in shown if row.status.state.is_active])
     elif was_shown:
         update = changed.status
         if update.state.is_rollback and deploy and deploy.revision > changed.number:
@@ -219,9 +220,9 @@ def _summarize(tx: Transaction, changed: Release, *, was_shown: bool) -> None:
         tx.update(replace(stack, update=update, watch=watch))
 
 
-def merge_statuses(releases: Sequence[Release]) -> StackUpdate:
+def _merge_statuses(releases: Sequence[Release], preferred: Sequence[Release] = ()) -> StackUpdate:
     """Return the status of the release that needs the most attention, with the changes of all."""
-    statuses = [release.status for release in releases]
+    statuses = [release.status for release in preferred or releases]
     lead = min(statuses, key=lambda item: (bool(item.awaiting_promotion), item.state.is_paused))
     awaiting = (name for status in statuses for name in status.awaiting_promotion)
     unfinished = [release.status for release in reversed(releases) if release.is_open]
@@ -259,12 +260,14 @@ def read_report(view: View, stack: Stack, revision: int = 0) -> ReleaseReport:
     """Report the release of a revision, or the whole stack if it is 0 or has been superseded."""
     releases = list_releases(view, stack.id)
     latest = next((row.number for row in releases if row.predecessor), 0)
+    if shown := list(filter(_is_shown, releases)):
+        stack = replace(stack, update=_merge_statuses(shown))
     if not revision:
         return ReleaseReport(stack, latest)
     unfinished = [row for row in releases if row.is_open or row.status.state.is_paused]
     awaited = [row for row in unfinished if _is_awaited(view, stack, row, revision)]
     shown = [row for row in awaited if row.kind is not ReleaseKind.UPDATE]
-    update = merge_statuses(shown) if shown else _find_ending(view, stack, revision)
+    update = _merge_statuses(shown) if shown else _find_ending(view, stack, revision)
     if update is None:
         return ReleaseReport(stack, latest)
     others = {name for row in unfinished for name in row.list_names()}

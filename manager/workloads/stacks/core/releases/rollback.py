@@ -167,11 +167,10 @@ class _Rollback:
     def _describe_retained(self) -> PartialRollback:
         # A revision in which a retained service is down is not a useful rollback target.
         base = self._restoration.base
+        earlier = base.partial if base.partial is not None and base.partial.failed else None
         return PartialRollback(
             services=tuple(self._retained),
-            rollback_to=base.partial.rollback_to
-            if base.partial and base.partial.failed
-            else base.number,
+            rollback_to=base.number if earlier is None else earlier.rollback_to,
             message="; ".join(
                 f"{name} stays on its new version because it has writable storage, which that "
                 "version may have changed"
@@ -189,9 +188,8 @@ class _Rollback:
         # A replaced release may have renamed a service, and started it under its other name.
         interim = {c.name for c in self._failed.changes if c.before is None and c.after is None}
         history = revisions_of(tx, self._stack) if interim else ()
-        for other in (
-            spec for row in history for spec in row.spec.services if spec.name in interim
-        ):
+        deployed = (spec for row in history for spec in row.spec.services)
+        for other in (spec for spec in deployed if spec.name in interim):
             if any(c.before and undo.is_handed_over(tx, c.before, other) for c in self._changes):
                 return f"{other.name} may have changed the data of a restored service"
         for change in self._changes:
@@ -268,9 +266,8 @@ class _Rollback:
         targets = {
             n: row for n, row in self._targets.items() if step_parent(n) not in self._retained
         }
-        for change in (
-            item for item in status.services if item.is_restarted and not item.is_waiting
-        ):
+        restarted = (item for item in status.services if item.is_restarted and not item.is_waiting)
+        for change in restarted:
             # It restarts again, along with its dependency.
             service = records.find_service(tx, self._stack.id, change.name)
             row = tx.get(Revision, revision_id(service.id, change.before or 0)) if service else None
@@ -363,9 +360,8 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
     released = first if first and first.number > target.number else service
     target = _with_count(tx, service, target, released.spec.replicas)
     is_abort = service.canary is not None and service.canary.phase.keeps_stable
-    _restore(
-        tx, service, target, f"update rolled back{':' if is_abort else ' due to'} " + status.reason
-    )
+    prefix = "update rolled back: " if is_abort else "update rolled back due to "
+    _restore(tx, service, target, prefix + status.reason)
     pair_restored_counts(tx, service.name)
     if target.number == status.base_revision:
         records.forget(tx, service, target.number)

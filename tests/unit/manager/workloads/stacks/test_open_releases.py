@@ -111,7 +111,7 @@ def test_each_release_is_an_operation_with_its_own_outcome() -> None:
 
 def test_paused_hotfix_does_not_hide_a_waiting_release() -> None:
     stage = with_hotfix(app("api", CRASHING, update=PAUSE))
-    assert stack_update(stage).state is UpdateState.PAUSED
+    assert records.list_open(stage.store.tables, stage.stack().id)[0].status.state.is_paused
     assert [operation.subject for operation in list_derived(stage.store.tables)] == ["shop"]
     with pytest.raises(CallError, match="needs service 'front'"):
         operate(stage, lifecycle.take_down_stack, "front")
