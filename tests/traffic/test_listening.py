@@ -67,7 +67,7 @@ def test_route_must_lead_to_a_listener(site: Site) -> None:
         while not wait([run], timeout=0.02).done:
             statuses.update(Browser("local.test").get(at).status for at in site.routers)
     result = run.result()
-    assert (result.returncode, statuses.keys()) == (6, {200}), (result.stderr, statuses)
+    assert (result.returncode, set(statuses)) == (6, {200}), (result.stderr, statuses)
     assert "except on 127.0.0.1, which clients cannot reach" in result.stderr
 
     # This change replaces no tasks.

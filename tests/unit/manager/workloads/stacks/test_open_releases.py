@@ -128,7 +128,8 @@ def test_failed_hotfix_does_not_make_a_canarys_image_the_running_one() -> None:
 def test_failed_hotfix_is_notified_once_while_a_canary_waits_and_afterward() -> None:
     def list_failures() -> list[str]:
         observer = workloads.Workloads(stage.store.tables, stage.store.wall_ns)
-        conditions = map(observer.observe_release, (stage.stack(), stage.service("api")))
+        rows: list[Stack | Service] = [stage.stack(), stage.service("api")]
+        conditions = map(observer.observe_release, rows)
         return [item.title for item in conditions if item and "failed" in item.title]
 
     stage = with_hotfix(app("api", CRASHING))
