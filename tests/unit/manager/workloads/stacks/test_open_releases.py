@@ -12,9 +12,10 @@ from skep.domain.messages.control import (
     AbortServiceRequest,
     UpdateServiceRequest,
 )
-from skep.domain.rows.objects import Revision, revision_id
+from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.releases import Release
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DOCKER, FailureAction, ServiceSpec, StackSpec, UpdatePolicy
