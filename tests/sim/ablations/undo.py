@@ -47,7 +47,7 @@ UNDO = {
         ("is not that of revision", "that never ran", "did not restore"),
     ),
     "a hotfix is not undone with another release": Ablation(
-        _join_silently, "undecided", range(20), ("of a later step",)
+        _join_silently, "undecided", range(12, 40), ("of a later step",)
     ),
     "a service belongs to at most one open release": Ablation(
         _leave_in_earlier_release, "undecided", range(20), ("open releases",)

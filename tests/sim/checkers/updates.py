@@ -93,6 +93,8 @@ class UpdateChecker:
     _just_stopped: set[TaskId] = field(default_factory=set)
     """The tasks that the current command has told to stop."""
     _has_user_request: bool = False
+    _released: set[str] = field(default_factory=set)
+    """The services of the releases that the current command advances on a user's behalf."""
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
     _unaffected_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
     _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
@@ -108,8 +110,8 @@ class UpdateChecker:
         """Check one command."""
         requests = [change.row for change in changes if isinstance(change.row, IdempotencyRecord)]
         self._has_user_request = any(_method_name(request) in USER_METHODS for request in requests)
-        # A stack update changes several services for one request.
-        self._has_user_request |= any(isinstance(change.row, Stack | Release) for change in changes)
+        releases = (change.row for change in changes if isinstance(change.row, Release))
+        self._released = {name for row in releases for name in row.status.list_names()}
         for request in requests:
             if _method_name(request) == "RemoveTask":
                 response = msgspec.msgpack.decode(request.response, type=RemoveResponse)
@@ -210,7 +212,7 @@ class UpdateChecker:
             if after.state is not before.state:
                 self.ends[after.state] = self.ends.get(after.state, 0) + 1
             self._check_step(old, new, tables, context)
-        elif not self._has_user_request:
+        elif not (self._has_user_request or new.name in self._released):
             self.fail(f"{context}: no user requested this transition")
         elif after.state not in ACTIVE_STATES and (
             before is None or after.state is not before.state
@@ -261,7 +263,7 @@ class UpdateChecker:
         action = before.policy.failure_action
         if after.state is UpdateState.ROLLBACK_STARTED is not before.state:
             is_expected = action is FailureAction.ROLLBACK or after.canary is not None
-            if not is_expected and not self._has_user_request:
+            if not is_expected and not (self._has_user_request or new.name in self._released):
                 self.fail(f"{context}: the policy's failure action is {action}")
             return
         self._check_failed_slots(new, before, after, tables, context)

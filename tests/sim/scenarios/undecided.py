@@ -17,7 +17,6 @@ from skep.domain.partial_deploy import select_services
 from skep.domain.revisions import by_name
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.canary import CanaryPolicy, UpdateStrategy
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
@@ -118,11 +117,6 @@ class ReleaseOperator:
     async def release_all(self) -> None:
         """Give all services a good version, and promote it."""
         await self._settle()
-        for service in (await self._read_services()).values():
-            if service.update is not None and service.update.state is UpdateState.ROLLBACK_PAUSED:
-                # A canary needs a stable revision, so a user has to resume the rollback first.
-                await self._client.services.update(service.name, service.spec)
-                await self._settle()
         self._step += 1
         release = f"r{self._step}"
         self._file = {name: with_release(s, release, None) for name, s in self._templates.items()}
