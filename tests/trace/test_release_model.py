@@ -14,6 +14,18 @@ SEQUENCES = 60
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {
+    "a rollback does not complete while the abandoned version serves": (
+        "deploy api; promote api; delete_images api; roll_back api; deploy api missing; deploy web"
+    ),
+    "a rollback skips a failed version that was retained for its data": (
+        "update db crashing; deploy db,web missing; update web; deploy db; roll_back db"
+    ),
+    "a rollback pauses as soon as it has nothing better for a failed service": (
+        "deploy db; delete_images db; roll_back db; deploy api; deploy web"
+    ),
+    "a rollback goes no further back than the last good version": (
+        "deploy db,api; deploy db,api crashing; deploy db; roll_back db"
+    ),
     "a service that was rolled back alone is not committed": (
         "deploy db,api crashing --keep; abort api; deploy_part api"
     ),

@@ -139,6 +139,18 @@ def test_rollback_of_a_fix_keeps_a_hotfix_from_before_it(undecided: Stage) -> No
     assert serving(undecided) == ["1", "1"]
 
 
+def test_abort_ends_a_canary_of_the_version_that_its_release_started_from(stage: Stage) -> None:
+    deploy(stage, api(1), web(1))
+    stage.deploy(shop(api(2), web(2)))
+    run(stage, stalled=["web"])
+    request = PromoteServiceRequest(request_id="r", ref="api")
+    stage.store.commit(lambda tx: promote_service(tx, request))
+    run(stage, stalled=["web"])
+    deploy(stage, api(1, labels=LABEL), web(3))
+    abort(stage)
+    assert serving(stage) == ["2", "1"]
+
+
 def test_explicit_target_restores_the_whole_revision(undecided: Stage) -> None:
     deploy(undecided, api(3), web(3))
     promote(undecided)

@@ -107,7 +107,8 @@ class Model:
                 for name, version in versions.items()
                 if {self.get_requested(name), self.services[name].target} != {version}
             }
-            if changes and changes.isdisjoint(self.crashing):
+            is_useful = changes or any(r.is_paused and r in self._open for r in undone)
+            if is_useful and changes.isdisjoint(self.crashing):
                 self._undo(undone, versions)
                 return True
         return False
@@ -173,6 +174,7 @@ class Model:
                 self._apply(name, version)
             elif version:
                 new.waiting.add(name)
+        self._start(new, new.waiting & versions.keys())
 
     def _undo(self, undone: list[Release], versions: Versions) -> None:
         for release in undone:
@@ -219,12 +221,6 @@ class Model:
         if any(service.has_failed or service.target != version for service, version in started):
             self._fail_release(release)
             return True
-        for name in sorted(release.waiting):
-            on = self._dependencies.get(name)
-            if on is None or (on not in unfinished and self.services[on].serving):
-                release.waiting.remove(name)
-                self._apply(name, release.after[name])
-                return True
         if not unfinished:
             self._open.remove(release)
             if release.kind != "rollback":
@@ -232,7 +228,20 @@ class Model:
             self.services |= {
                 n: Service(0, 0, released=0) for n, v in release.after.items() if not v
             }
-        return not unfinished
+        return not unfinished or self._start(release, release.waiting)
+
+    def _start(self, release: Release, names: set[str]) -> bool:
+        """Start the waiting services whose dependency is met, and return whether there are any."""
+        met = {
+            name
+            for name, service in self.services.items()
+            if service.serving and (name not in release.after or self._is_finished(release, name))
+        }
+        ready = {name for name in names if self._dependencies.get(name) in (None, *met)}
+        for name in ready:
+            self._apply(name, release.after[name])
+        release.waiting -= ready
+        return bool(ready)
 
     def _commit_separately(self, release: Release, name: str) -> None:
         if release in self._history:
@@ -308,6 +317,7 @@ class Model:
         version = service.target
         if version == service.serving:
             service.released = version
+            self.data = version if name == STORAGE else self.data
         if version in (service.serving, service.canary) or service.has_failed or service.is_stalled:
             return True
         if (name, version) in self.missing:

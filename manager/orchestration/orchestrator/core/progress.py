@@ -414,8 +414,14 @@ def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
     """Return whether a rollback can skip a slot because it still runs the restored revision."""
     if status.state is not UpdateState.ROLLBACK_STARTED:
         return False
-    if slot.current.created_at_ns < status.started_at_ns:
-        return True
+    current = slot.current
+    if current.created_at_ns < status.started_at_ns:
+        # It may be left from an earlier attempt, and have yet to replace another revision's task.
+        return current.healthy_at_ns is not None or not any(
+            task.revision != current.revision
+            for task in slot.tasks
+            if task.created_at_ns < current.created_at_ns and is_running(task)
+        )
     # The current task may continue a chain of replacements that started before the rollback. The
     # chain does not count if it had already terminated by then, or if it ran alongside a task of
     # another revision.

@@ -276,7 +276,7 @@ class DependencyChecker:
             return ""
         if status.service.spec.schedule is not None:
             return ""  # The job's latest run may have failed, but the rollback does not need it.
-        if status.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
+        if status.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
             return _problems(status) or "its rollback is paused"
         return self._timeout_reason(change, status)
 

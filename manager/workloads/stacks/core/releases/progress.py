@@ -107,15 +107,19 @@ def handle_failure(tx: Transaction, service: Service) -> Service:
             _fail_release(tx, release, name, status.reason)
 
     current = find(tx, Service, service.id)
-    if is_due and current.revision == service.revision and not current.is_removing:
+    if is_due and _is_paused(current) and not current.is_removing:
         rollback.roll_back_alone(tx, current)
         current = find(tx, Service, service.id)
-    if current.revision == service.revision:
+    if _is_paused(current):
         failed_images.mark_paused(tx, current)
         return canary.retire(tx, current, status.reason) if is_abort else current
     if release is not None and is_optional:
         records.save(tx, records.without(release, (name,)))
     return current
+
+
+def _is_paused(service: Service) -> bool:
+    return service.update is not None and service.update.state.is_paused
 
 
 def abort_canary(tx: Transaction, service: Service, verdict: Text = "") -> Service:

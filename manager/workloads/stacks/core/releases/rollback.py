@@ -236,8 +236,21 @@ class _Rollback:
         )
         records.save_as_latest(tx, rollback)
         # A manual rollback can still undo what has been left out.
-        records.commit_separately(tx, failed, failed.list_names() - rollback.list_names())
+        records.commit_separately(
+            tx, self._with_unproven(failed), failed.list_names() - rollback.list_names()
+        )
         records.discard(tx, failed)
+
+    def _with_unproven(self, release: Release) -> Release:
+        """Record as failed an intermediate version that is retained without having succeeded."""
+        for name in self._retained:
+            service, target = self._services[name], self._targets[name]
+            if service.released_revision < target.number < service.revision:
+                changes = (
+                    replace(c, after=target.spec) if c.name == name else c for c in release.changes
+                )
+                release = records.with_status(replace(release, changes=tuple(changes)), failed=name)
+        return release
 
     def _remove_added(self) -> tuple[str, ...]:
         """Remove the services that the release has added, and return those that must finish first.

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
-from itertools import chain, groupby, zip_longest
+from itertools import chain, groupby
 
 from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems
 from skep.domain.checks.service import check_stack
 from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
-from skep.domain.releases import step_jobs
+from skep.domain.releases import is_same_version, step_jobs
 from skep.domain.revisions import by_name, is_same_definition
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.releases import Release, SpecChange
@@ -52,17 +52,25 @@ def restore_latest(view: View, stack: Stack) -> Restoration | None:
     version that has failed.
     """
     releases = [row for row in records.list_releases(view, stack.id) if row.predecessor]
-    groups = [list(group) for _, group in groupby(releases, key=lambda row: row.number)]
     undone: list[Release] = []
-    for group, earlier in zip_longest(groups, groups[1:], fillvalue=list[Release]()):
+    for _, group in groupby(releases, key=lambda row: row.number):
         undone += group
-        names = {name for release in undone for name in release.list_names()}
-        if any(row.status.failed in names & row.list_names() for row in earlier):
+        specs = {change.name: change.before for release in undone for change in release.changes}
+        if any(spec and _has_failed(spec, releases[len(undone) :]) for spec in specs.values()):
             continue
         restoration = restore(view, stack, undone)
-        if _changes_anything(view, stack, restoration.spec, names):
+        if _changes_anything(view, stack, restoration.spec, specs.keys()):
             return restoration
     return None
+
+
+def _has_failed(spec: ServiceSpec, releases: Sequence[Release]) -> bool:
+    """Return whether the latest release of a service has left it failing with this version."""
+    for release in releases:
+        for change in release.changes:
+            if change.name == spec.name and change.after and change.before != change.after:
+                return release.status.failed == spec.name and is_same_version(change.after, spec)
+    return False
 
 
 def list_later(view: View, stack: Stack, target: StackRevision) -> tuple[Release, ...]:
