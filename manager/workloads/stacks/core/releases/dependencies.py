@@ -129,8 +129,9 @@ class DependencyChecker:
         return ""
 
     def _own_wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
-        is_same = old is not None and not needs_new_tasks(old, self.specs[change.name])
-        if is_same and not change.is_restarted:
+        if (spec := self.specs.get(change.name)) is None:
+            return ""  # It was to be restarted, and has since left the stack with its dependencies.
+        if old is not None and not (change.is_restarted or needs_new_tasks(old, spec)):
             # The change only scales or relabels a revision, and its dependencies were already met.
             return ""
         reason = next(filter(None, map(self._unmet_reason, self._dependencies_of(change.name))), "")
@@ -139,7 +140,7 @@ class DependencyChecker:
             reason = f"waiting for the monitor period of {monitored} to end"
         if reason:
             # Otherwise, the earlier release would run again until the dependency is met.
-            return "" if is_release_ahead(self._view, self.specs[change.name]) else reason
+            return "" if is_release_ahead(self._view, spec) else reason
         service = self._view.named(Service, change.name)
         if service is not None and service.handover and service.handover.delays_update:
             names = join_names([new.name for new in service.handover.successors])
@@ -419,9 +420,10 @@ class DependencyChecker:
 
     def _is_met(self, status: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
         if status.service.spec.mode.is_job:
-            if condition is Condition.COMPLETED:
-                return status.phase is Phase.COMPLETED
-            return status.phase is Phase.COMPLETED or status.running > 0
+            # A rollback restores a job without running it, and its earlier run may be unknown.
+            is_restored = status.service.latest_run is None and status.is_converged
+            is_started = condition is not Condition.COMPLETED and status.running > 0
+            return status.phase is Phase.COMPLETED or is_restored or is_started
         if condition is Condition.COMPLETED:
             return status.phase is Phase.COMPLETED
         if status.service.is_sleeping:

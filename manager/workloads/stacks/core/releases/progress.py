@@ -10,6 +10,7 @@ from functools import partial
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.releases import with_preserved_fields
+from skep.domain.revisions import by_name
 from skep.domain.rows.auto_updates import is_image_update
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.releases import Release, ReleaseKind
@@ -363,7 +364,7 @@ def apply_change(
     """Apply a service's pending change. Return why it cannot be applied, or "" on success."""
     service = tx.named(Service, change.name)
     if change.is_restarted:
-        if service is not None and not service.is_removing:
+        if service and not service.is_removing and service.name in by_name(stack.spec.services):
             task = service.spec.task
             task = replace(task, force_update=task.force_update + 1)
             revisions.change(tx, service, replace(service.spec, task=task), release=change.revision)
