@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from functools import cached_property
 
 from skep.domain.base import replace
 from skep.domain.messages.planning import PlannedService
 from skep.domain.releases import is_file_edit, is_same_version, step_jobs
 from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.storage import find_storage_roots, has_writable_storage, write_same_storage
+from skep.domain.storage import (
+    find_storage_roots,
+    has_writable_storage,
+    writable_storage_of,
+    write_same_storage,
+)
 from skep.errors import CallError, Code
 from skep.explain.stacks import downgrade_warning
 from skep.manager.database.store.core.tables import View
@@ -61,8 +67,13 @@ def downgraded_services(
     """
     if stack is None:
         return ()
-    history = [row.spec for row in revisions_of(view, stack)]
-    later = _StorageHistory(view, history[: history.index(spec)] if spec in history else history)
+    history = revisions_of(view, stack)
+    number = next((row.number for row in history if row.spec == spec), 0)
+    specs = [item for row in history if row.number > number for item in row.spec.services]
+    for release in view.releases_of(stack.id):
+        if release.kind is ReleaseKind.UPDATE and release.number > number:
+            specs += (change.after for change in release.changes if change.after)
+    later = _StorageHistory(view, specs)
     return tuple(
         target.name
         for target in spec.services
@@ -85,12 +96,15 @@ def reject_downgrades(
 def _is_downgrade(view: View, target: ServiceSpec, later: _StorageHistory) -> bool:
     """Return whether `target` would run on data that another version has written.
 
-    `later` holds the stack specs that the rollback undoes.
+    `later` holds the specs that the rollback undoes.
     """
     service = view.named(Service, target.name)
     if service is None or service.is_removing:
         # It was removed or renamed, so only the stack's history shows what has used its storage.
         return later.has_other_writer(target)
+    regained = {*writable_storage_of(target)} - {*writable_storage_of(service.spec)}
+    if regained and later.has_other_writer(target):
+        return True
     started = last_started(view, service)
     if started is None or any(is_same_version(s, target) for s in (service.spec, started.spec)):
         return False
@@ -104,11 +118,11 @@ def _is_downgrade(view: View, target: ServiceSpec, later: _StorageHistory) -> bo
 
 
 class _StorageHistory:
-    """An index of the services in `stacks` by storage, valid for a single request."""
+    """An index of service specs by storage, valid for a single request."""
 
-    def __init__(self, view: View, stacks: Iterable[StackSpec]) -> None:
+    def __init__(self, view: View, specs: Collection[ServiceSpec]) -> None:
         self._view = view
-        self._specs = [spec for stack in stacks for spec in stack.services]
+        self._specs = specs
         self._work = sum(len(spec.task.run.mounts) for spec in self._specs)
 
     def has_other_writer(self, target: ServiceSpec) -> bool:

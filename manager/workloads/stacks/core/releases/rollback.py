@@ -359,6 +359,7 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
         problem = "the new version has started with writable storage"
     else:
         problem = revisions.find_conflict(tx, target.spec) or find_restore_problem(tx, target.spec)
+        problem = problem or undo.find_rival(tx, service, target.spec)
         problem = problem or find_rollback_denial(tx, service, target)
     if target is None or problem:
         reason = f"not rolled back because {problem}; " + status.reason

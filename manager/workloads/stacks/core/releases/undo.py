@@ -16,7 +16,7 @@ from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import is_same_version, step_jobs
 from skep.domain.revisions import by_name, is_same_definition
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.modes import with_replicas
@@ -194,6 +194,14 @@ def _changes_anything(view: View, stack: Stack, spec: StackSpec, names: Set[str]
     running = by_name((*stack.spec.services, *(row.spec for row in rows if row))).values()
     restored = describe(spec, spec.services)
     return any(restored != describe(stack.spec, specs) for specs in (stack.spec.services, running))
+
+
+def find_rival(view: View, service: Service, restored: ServiceSpec) -> str:
+    """Describe what another service of its stack has taken from an earlier spec, or return ""."""
+    if (stack := view.get(Stack, service.stack_id or "")) is None:
+        return ""
+    changes = {service.name: SpecChange(name=service.name, before=restored, after=service.spec)}
+    return next(_list_rivals(view, stack, changes, revisions_of(view, stack)), "")
 
 
 def _list_rivals(
