@@ -46,6 +46,8 @@ class Release:
     waiting: set[str] = field(default_factory=set)
     keep: bool = False
     is_paused: bool = False
+    is_withdrawn: bool = False
+    """A user has rolled back one of its services, so only a deploy resumes it."""
 
 
 class Model:
@@ -80,7 +82,7 @@ class Model:
     def update(self, name: str, version: int) -> None:
         """Update one service, which waits for no dependency."""
         if release := self._find_unfinished_deploy(name):
-            release.after[name], release.is_paused = version, False
+            release.after[name], release.is_paused = version, release.is_withdrawn
             release.waiting.discard(name)
             self._make_latest(release)
             self._apply(name, version)
@@ -124,7 +126,7 @@ class Model:
         version, abandoned = service.previous, service.released
         last = next((r for r in reversed(self._history) if name in r.before), None)
         if release := self._find_unfinished_deploy(name):
-            release.after[name], release.is_paused = version, True
+            release.after[name], release.is_paused, release.is_withdrawn = version, True, True
             release.waiting.discard(name)
         elif last and not service.has_undone:
             if last.before[name] == version:

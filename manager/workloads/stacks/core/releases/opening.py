@@ -276,9 +276,12 @@ def _start_status(tx: Transaction, number: int) -> StackUpdate:
 
 
 def _as_resumed(release: Release, now_ns: int) -> Release:
-    """Return a release that is advanced again. If the cause of a pause remains, it pauses again."""
+    """Return a release that is advanced again. If its failure remains, it pauses again.
+
+    A deploy that was paused without a failure stays paused, until another deploy takes it over.
+    """
     status = release.status
-    if not status.state.is_paused:
+    if not status.state.is_paused or (release.kind is ReleaseKind.DEPLOY and not status.failed):
         return release
     release = records.with_status(release, finished_at_ns=None, resumed_at_ns=now_ns)
     if status.state.is_rollback:
@@ -575,12 +578,11 @@ def _join(
     release = records.with_status(replace(release, changes=tuple(changes)), services=services)
     if not is_rollback:
         records.save_as_latest(tx, _as_resumed(release, tx.now_ns))
-    elif status.state.is_active:
+    else:
         # The rest of the deploy may need the version that has been withdrawn.
         reason = f"{name} was rolled back by hand"
-        records.pause(tx, records.with_status(release, reason=reason), f"paused because {reason}")
-    else:
-        records.save(tx, release)
+        release = records.with_status(release, failed="", reason=reason, is_aborted=False)
+        records.pause(tx, release, f"paused because {reason}")
     notes = []
     if len(release.changes) > 1 and not (is_rollback or _is_same_request(old.spec, new.spec)):
         notes.append(_describe_union(release.number, (name,), release))
