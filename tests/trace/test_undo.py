@@ -34,6 +34,7 @@ from skep.domain.spec.service import (
 from skep.errors import CallError
 from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.canary import abort_service, promote_service
+from skep.manager.api.control.core.lifecycle import take_down_stack
 from skep.manager.api.control.core.services import update_service
 from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.orchestration.services.group_rules import list_waiting
@@ -64,7 +65,7 @@ from tests.trace.support.stacks import (
     stack_update,
 )
 from tests.trace.support.stage import Stage
-from tests.trace.support.users import call
+from tests.trace.support.users import call, operate
 
 __all__ = ["stage"]
 
@@ -690,3 +691,66 @@ def test_deploy_fails_if_an_earlier_release_of_its_specs_is_rolled_back_first(st
     view = records.read_report(tables, stage.stack(), 3).evaluate(services)
     with pytest.raises(RolledBack, match="api failed"):
         StackWaiter(0.0, revision=3).is_done(view, 0.0)
+
+
+def test_release_continues_after_a_service_to_restart_has_left_the_stack(stage: Stage) -> None:
+    restarts = (after("web", "api", Condition.HEALTHY, is_restarted=True),)
+    for version in (1, 2):
+        deploy(stage, api(version), web(1), dependencies=restarts)
+    deploy(stage, api(2))
+    promote(stage)
+    assert serving(stage) == ["2", "1"]
+    assert stack_update(stage).state is UpdateState.COMPLETED
+
+
+def test_failed_service_does_not_return_alone_to_storage_that_it_gave_away(stage: Stage) -> None:
+    deploy(stage, db(1, "app"))
+    stage.deploy(shop(db(2, "app", mounts=()), db(2)))
+    while not commands(stage, "db"):
+        run(stage, 2)
+    stage.fail("app.1")
+    run(stage)
+    assert commands(stage, "db") == {"2"}
+    assert stage.service("app").spec.task.run.mounts == ()
+
+
+def test_downgrade_of_an_update_needs_a_confirmation_while_the_stack_is_down(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, db(1), web(version))
+    stage.update(db(2))
+    run(stage)
+    operate(stage, take_down_stack)
+    run(stage)
+    with pytest.raises(CallError, match="use force"):
+        stage.deploy(shop(), rollback=True, undo_from=2, reject_downgrade=True)
+
+
+def test_update_of_another_service_does_not_resume_a_deploy(stage: Stage) -> None:
+    names = ("api", "web", "worker")
+    order = (*NEEDS_API, after("worker", "api", Condition.HEALTHY))
+    deploy(stage, *map(service, names), dependencies=order)
+    stage.deploy(shop(*(service(name, 2) for name in names), dependencies=order))
+    stage.roll_back("api")
+    run(stage)
+    stage.update(service("worker", 3))
+    run(stage)
+    assert serving(stage, *names) == ["1", "1", "3"]
+    assert stack_update(stage).state is UpdateState.PAUSED
+
+
+def test_nothing_waits_for_a_job_that_a_rollback_has_restored(stage: Stage) -> None:
+    order = (after("web", "migrate", Condition.COMPLETED, is_restarted=True),)
+    for version in (1, 2):
+        deploy(stage, job(version), web(1), dependencies=order)
+    stage.update(job(2, force_update=1))
+    roll_back(stage, to=1)
+    assert stack_update(stage).state is UpdateState.COMPLETED
+    deploy(stage, job(1), web(2), dependencies=order)
+    assert serving(stage, "web") == ["2"]
+
+
+def test_return_of_storage_that_a_successor_has_used_needs_a_confirmation(stage: Stage) -> None:
+    deploy(stage, db(1, "app"))
+    deploy(stage, db(1, "app", mounts=()), db(2))
+    with pytest.raises(CallError, match="use force"):
+        stage.deploy(shop(), prune=True, rollback=True, undo_from=2, reject_downgrade=True)
