@@ -16,6 +16,8 @@ from skep.domain.sleep import wakes_on_connection
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import ExposedPort, Port, Protocol, ServiceSpec
 
+# A service may publish a range of thousands of ports, and each status must stay small.
+OPEN_PORTS_LIMIT = 64
 _PORTS_SHOWN = 3
 
 

@@ -1,4 +1,4 @@
-"""Traces of drains in which the successors of a task without a check never listen."""
+"""Traces of drains and deploys in which tasks without a check do not listen."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.service import ExposedPort, RestartPolicy
+from skep.domain.spec.service import ExposedPort, Port, RestartPolicy
 from skep.explain.drains import drain_text
+from tests.trace.support.canaries import cluster
 from tests.trace.support.members import override, set_status, start
+from tests.trace.support.stacks import deploy, run, service, shop
 from tests.trace.support.stage import Stage, spec
 
 
@@ -50,3 +52,23 @@ def test_force_ends_the_wait_as_advised(is_started: bool) -> None:
     override(stage, OverrideScope.NODE, node.name)
     stage.advance(301)
     assert not any(task.is_wanted for task in stage.tasks() if task.id == old.id)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize(("open_ports", "target"), [((), 80), ((90,), 80), ((81, 90), 81)])
+def test_new_target_of_a_published_port_must_listen(
+    open_ports: tuple[int, ...], target: int, version: int
+) -> None:
+    stage, other = cluster(), Port(published=9090, target=90)
+    deploy(stage, service("web", replicas=1, ports=(Port(published=8080, target=80), other)))
+    set_status(stage, stage.task("web.1"), listening=Listening.YES, open_ports=(80, 90))
+    stage.deploy(
+        shop(service("web", version, replicas=1, ports=(Port(published=8080, target=81), other)))
+    )
+    stage.run()
+    listening = Listening.YES if open_ports else Listening.WAIVED
+    set_status(stage, stage.task("web.1"), listening=listening, open_ports=open_ports)
+    run(stage)
+    stage.advance(301)
+    run(stage)
+    assert stage.service().spec.ports[0].target == target

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.listening import describe_ports, is_any_open
+from skep.domain.listening import OPEN_PORTS_LIMIT, describe_ports, is_any_open
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.listening import Listening, ListenPolicy
 from skep.domain.rows.objects import TaskStatus
@@ -23,8 +23,6 @@ STARTUP_S = 60.0
 # A server may start long after the other members of its group, for example after a migration.
 # Until this age, it is noticed within a second, so that its deploy prints no stale warning.
 GROUP_STARTUP_S = 900.0
-# A service may publish a range of thousands of ports, and each status must stay small.
-OPEN_PORTS_LIMIT = 64
 
 
 def needs_restart(old: ListenPolicy | None, new: ListenPolicy | None) -> bool:

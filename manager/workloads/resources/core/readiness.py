@@ -6,12 +6,13 @@ from collections.abc import Iterable, Sequence
 
 from skep.domain.base import replace
 from skep.domain.groups import network_owner_of, owner_of
-from skep.domain.listening import describe_ports, is_any_open
+from skep.domain.listening import OPEN_PORTS_LIMIT, describe_ports, is_any_open
 from skep.domain.rows.listening import Listening
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.routing import routing_of
+from skep.domain.spec.service import Protocol, ServiceSpec
 from skep.domain.tasktext import Text
 from skep.explain.conditions import describe_status
 from skep.explain.instances import describe_wait, is_incomplete
@@ -97,3 +98,33 @@ def route_problems(view: View, service: Service) -> tuple[Problem, ...]:
     if not routed or (network is not None and (network.has_pending or network.has_stopped)):
         return ()
     return (Problem(text=f"not listening on routed {describe_ports(routed)}", is_unready=True),)
+
+
+def target_problems(view: View, service: Service, tasks: Iterable[Task]) -> tuple[Problem, ...]:
+    """Return a problem if a published port has got a new target on which a task does not listen.
+
+    No rollout tests this, because earlier tasks say nothing about the new target.
+    """
+    targets, current = set[int](), _map_targets(service.spec)
+    for number in (service.task_revision, service.update.base_revision if service.update else 0):
+        if current and (row := view.get(Revision, revision_id(service.id, number))):
+            old = _map_targets(row.spec)
+            targets.update(new for port, new in current.items() if old.get(port, new) != new)
+    if not targets:
+        return ()
+    network = find_shared_network(view, service, service.spec)
+    if network is not None and (network.has_pending or network.has_stopped):
+        return ()
+    for status in (task.status for task in tasks if task.is_wanted):
+        is_known = (
+            status.listening is Listening.WAIVED or 0 < len(status.open_ports) < OPEN_PORTS_LIMIT
+        )
+        if is_known and (closed := sorted(targets.difference(status.open_ports))):
+            return (
+                Problem(text=f"not listening on target {describe_ports(closed)}", is_unready=True),
+            )
+    return ()
+
+
+def _map_targets(spec: ServiceSpec) -> dict[int, int]:
+    return {p.published: p.target for p in spec.ports if p.protocol is Protocol.TCP and p.published}

@@ -62,6 +62,7 @@ from skep.manager.workloads.resources.core.readiness import (
     owner_problems,
     readiness_problems,
     route_problems,
+    target_problems,
 )
 
 # Maximum number of distinct problems per service, and of slots listed per problem.
@@ -138,8 +139,10 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
     given_up = {task.slot for task in latest if has_given_up(snapshot, task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
     outages = _outage_problems(snapshot, tasks, SLOTS_LIMIT)
-    silent = list_not_listening(service, (task for task in tasks if task.id in up_to_date))
-    dead_routes = route_problems(view, service) if silent and not alone else ()
+    current = [task for task in tasks if task.id in up_to_date]
+    silent = list_not_listening(service, current)
+    dead_ports = route_problems(view, service) if silent and not alone else ()
+    dead_ports += () if alone else target_problems(view, service, current)
     errors = (
         *((Problem(text=describe_budget_wait(service, tasks)),) if service.budget_wait else ()),
         *outages,
@@ -152,7 +155,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
         *_problems(service, _without_held(service, tasks)),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,
-        *dead_routes,
+        *dead_ports,
         *readiness_problems(tasks, SLOTS_LIMIT),
         *(owner_problems(view, service, tasks, SLOTS_LIMIT) if snapshot.membership else ()),
     )
@@ -172,7 +175,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
             and not (service.holds and up_to_date)
             and not service.is_removing
             and _has_allocated_ports(service)
-            and not (missing_vips or dead_routes)
+            and not (missing_vips or dead_ports)
             and not (update is not None and (update.state.is_active or update.state.is_paused))
         ),
         problems=problems[:PROBLEMS_LIMIT],

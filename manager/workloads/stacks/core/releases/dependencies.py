@@ -37,7 +37,7 @@ from skep.manager.orchestration.services.ahead import is_release_ahead
 from skep.manager.orchestration.services.group_rules import group_of, list_partners
 from skep.manager.orchestration.services.handovers import leaves_gap
 from skep.manager.orchestration.services.revisions import needs_new_tasks
-from skep.manager.workloads.resources.core.readiness import unready_tasks
+from skep.manager.workloads.resources.core.readiness import target_problems, unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
 
 _NEEDS = {
@@ -285,7 +285,9 @@ class DependencyChecker:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
         if status.service.holds and status.desired:
             return False
-        if status.not_listening and routing_of(status.service.spec).ports:
+        tasks = tuple(self._view.tasks_of_service(status.service.id))
+        has_dead_route = status.not_listening and routing_of(status.service.spec).ports
+        if has_dead_route or target_problems(self._view, status.service, tasks):
             return status.is_converged
         # A completed update excuses the failures of some tasks, but not of all.
         is_updated = status.service.is_updated and self._is_up(status)
@@ -293,7 +295,6 @@ class DependencyChecker:
             return True
         if status.phase is not Phase.STARTING or not self._is_up(status):
             return False
-        tasks = tuple(self._view.tasks_of_service(status.service.id))
         pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
         if status.service.budget_wait:
             # A drain or restart is waiting. Its successors say nothing about this update.
