@@ -18,6 +18,7 @@ from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import canary as transitions
 from skep.manager.server.adapters.metrics import canary_metrics, service_task_metrics
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.canaries import (
     BLUE_GREEN,
     abort,
@@ -33,6 +34,7 @@ from tests.trace.support.canaries import (
     web,
 )
 from tests.trace.support.events import status_of
+from tests.trace.support.members import set_status
 from tests.trace.support.stage import Stage, spec
 
 
@@ -101,23 +103,43 @@ def test_scaling_to_one_replica_retains_the_volume_of_the_live_revision(live: in
 
 
 @both_strategies
-@pytest.mark.parametrize("release", [2, 3])
-def test_release_cannot_interrupt_a_rollback(policy: CanaryPolicy, release: int) -> None:
+def test_version_that_is_being_rolled_back_cannot_be_a_canary(policy: CanaryPolicy) -> None:
     stage = releasing(policy)
     promote(stage)
     wait(stage)
     stage.roll_back("web")
     with pytest.raises(CallError, match="its rollback has not finished"):
-        stage.update(web(release, policy))
+        stage.update(web(2, policy))
     stage.run()
-    stage.update(web(release, policy))
+    stage.update(web(2, policy))
     assert exposed(stage) == [1, 1, 1, 1]
 
 
-def test_release_cannot_interrupt_a_rolling_update_but_can_follow_an_abort() -> None:
+@both_strategies
+@pytest.mark.parametrize("is_promoted", [False, True])
+def test_fix_interrupts_a_stuck_rollback(policy: CanaryPolicy, is_promoted: bool) -> None:
+    stage = releasing(policy)
+    promote(stage)
+    wait(stage)
+    stage.roll_back("web")
+    stage.settle()
+    stage.advance(10)
+    stage.update(web(4, policy))
+    stage.settle()
+    for task in (task for task in stage.tasks() if task.revision == 4):
+        set_status(stage, task, state=TaskState.RUNNING)
+    stage.settle()
+    view = service_view(stage.store.tables, stage.service())
+    assert view.is_awaiting_promotion
+    assert "still on revision 2" in view.problems[0].text
+    assert running(stage).count(2) == 4
+    (promote if is_promoted else abort)(stage)
+    wait(stage)
+    assert running(stage) == [4 if is_promoted else 1] * 4
+
+
+def test_release_can_follow_an_abort() -> None:
     stage = releasing(NO_CANARY)
-    with pytest.raises(CallError, match="skep service wait web"):
-        stage.update(web(3))
     wait(stage)
     stage.update(web(3))
     stage.run()

@@ -240,8 +240,6 @@ class Run:
         return f"service rollback {name}"
 
     def _stall(self, step: Step) -> str:
-        if step.names[0] == CANARY:
-            return ""  # Skep rejects a canary until a rollback has finished or paused.
         self._model.services[step.names[0]].is_stalled = True
         return f"stall {step.names[0]}"
 

@@ -186,12 +186,16 @@ def find_healthy_at_ns(track: Track) -> int | None:
     return max((task.healthy_at_ns or 0 for task in tasks), default=0)
 
 
-def is_starting_tasks(track: Track) -> bool:
-    """Return whether a track is still scaling or starting tasks, other than failing tasks."""
+def is_starting_tasks(track: Track, since_ns: int = 0) -> bool:
+    """Return whether a track is still scaling or starting tasks.
+
+    Failing tasks do not count, and neither do those that were created before `since_ns`.
+    """
     current = (slot.current for slot in track.desired.retained.values())
     return bool(track.desired.missing or track.desired.surplus) or any(
         task.is_wanted and not (task.status.is_up or task.status.error or task.attempt)
         for task in current
+        if task.created_at_ns >= since_ns
     )
 
 

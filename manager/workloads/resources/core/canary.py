@@ -39,23 +39,18 @@ def check_release(view: View, old: Service, new: Service, field: str) -> None:
 
 
 def _check_stable_tasks(view: View, service: Service, status: CanaryStatus, field: str) -> None:
-    """Raise CallError if an unfinished update has tasks that are not of the stable revision.
-
-    The release would keep them as its baseline, or take away their traffic if it is their revision.
-    A paused update keeps them anyway, so a fix may follow it.
-    """
+    """Raise CallError if the canary's version is already serving, and would lose its traffic."""
     update, name = service.update, service.name
     if update is None or not (update.state.is_active or update.state.is_paused):
         return
-    others = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
-    others -= {status.stable_revision, *update.retired_revisions}
-    if not others or (update.state.is_paused and status.revision not in others):
+    wanted = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
+    if status.revision not in wanted or status.revision in update.retired_revisions:
         return
     remedy = "wait" if update.state.is_active else "rollback"
     if update.state is UpdateState.ROLLBACK_PAUSED:
         remedy = "update"
     raise failed_precondition(
-        f"service {name!r} has no stable revision for a canary or blue-green release, because its "
+        f"service {name!r} still runs this version, which cannot be a canary while its "
         f"{'rollback' if update.state.is_rollback else 'last update'} has not finished; first run "
         f"'skep service {remedy} {name}', or use the 'rolling' strategy",
         f"{field}.canary.strategy",

@@ -194,11 +194,20 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
 def _with_stable_track(status: ServiceView, stable: Track, canary: Track) -> ServiceView:
     """Return the status during a canary or blue-green release, in which the old tasks matter."""
     tasks = _without_held(status.service, tuple(stable.snapshot.tasks))
-    is_starting = is_starting_tasks(stable) or is_starting_tasks(canary)
+    assert status.service.update is not None, status.service
+    # A rollout that this release has interrupted may have left tasks that never start.
+    since_ns = status.service.update.started_at_ns
+    is_starting = is_starting_tasks(stable, since_ns) or is_starting_tasks(canary)
+    problems = (*status.problems, *_problems(stable.snapshot.service, tasks))
+    others = {task.revision for task in tasks if is_running(task)}
+    others -= {stable.snapshot.service.task_revision, *status.service.update.retired_revisions}
+    for number in sorted(others):
+        text = f"some tasks are still on revision {number} until the promotion or rollback"
+        problems += (Problem(text=text),)
     return replace(
         status,
         running=sum(any(map(is_running, slot.tasks)) for slot in stable.slots.values()),
-        problems=(*status.problems, *_problems(stable.snapshot.service, tasks))[:PROBLEMS_LIMIT],
+        problems=problems[:PROBLEMS_LIMIT],
         is_awaiting_promotion=status.service.is_awaiting_promotion and not is_starting,
     )
 
