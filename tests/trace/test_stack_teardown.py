@@ -21,6 +21,7 @@ from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     count_running,
+    deploy,
     deploy_shop,
     end_migration,
     exists,
@@ -28,7 +29,10 @@ from tests.trace.support.stacks import (
     ordered_shop,
     pass_time,
     request,
+    roll_back,
+    run,
     service,
+    specified,
     stack_update,
 )
 from tests.trace.support.stage import Stage
@@ -206,3 +210,13 @@ def test_the_stack_can_be_removed_later(stage: Stage, is_finished: bool) -> None
     stage.remove_stack()
     stage.run()
     assert (stage.store.tables.named(Stack, "shop"), exists(stage, "db")) == (None, False)
+
+
+def test_rollback_of_a_stack_that_is_down_undoes_only_the_last_update(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, service("web", version))
+    stage.update(service("web", 3))
+    run(stage)
+    down(stage)
+    roll_back(stage)
+    assert specified(stage) == {"web": 2}

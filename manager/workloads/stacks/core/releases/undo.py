@@ -59,7 +59,7 @@ def restore_latest(view: View, stack: Stack) -> Restoration | None:
         if any(spec and _has_failed(spec, releases[len(undone) :]) for spec in specs.values()):
             continue
         restoration = restore(view, stack, undone)
-        if _changes_anything(view, stack, restoration.spec, specs.keys()):
+        if _changes_anything(view, stack, restoration.spec, undone):
             return restoration
     return None
 
@@ -179,8 +179,8 @@ def _list_differences(first: StackSpec, second: StackSpec) -> set[str]:
     return changed | (ours.keys() ^ theirs.keys())
 
 
-def _changes_anything(view: View, stack: Stack, spec: StackSpec, names: Set[str]) -> bool:
-    """Return whether restoring the named services of `spec` changes them, or the stack's spec."""
+def _changes_anything(view: View, stack: Stack, spec: StackSpec, undone: Sequence[Release]) -> bool:
+    """Return whether restoring `spec` changes the services of `undone`, or the stack's spec."""
 
     def describe(source: StackSpec, services: Iterable[ServiceSpec]) -> object:
         kept = {*source.preserve_replicas, *(s.name for s in source.services if s.autoscale)}
@@ -190,8 +190,10 @@ def _changes_anything(view: View, stack: Stack, spec: StackSpec, names: Set[str]
             {*source.dependencies, *source.networks, *source.preview_allow, source.watch_ns},
         )
 
-    rows = (records.find_service(view, stack.id, name) for name in names)
-    running = by_name((*stack.spec.services, *(row.spec for row in rows if row))).values()
+    changes = [change for release in reversed(undone) for change in release.changes]
+    rows = (records.find_service(view, stack.id, change.name) for change in changes)
+    last = (change.after for change in changes if change.after and stack.is_down)
+    running = by_name((*stack.spec.services, *last, *(row.spec for row in rows if row))).values()
     restored = describe(spec, spec.services)
     return any(restored != describe(stack.spec, specs) for specs in (stack.spec.services, running))
 
