@@ -72,7 +72,8 @@ def outcome_of(view: ServiceView, revision: int) -> Outcome | None:
         if not is_rollback_of(update, revision):
             return Outcome(Superseded, _superseded_message(service, revision))
         is_over = update is None or not update.state.is_active
-        return Outcome(RolledBack, rollback_message(service)) if is_over else None
+        error = UpdatePaused if view.phase is Phase.ROLLBACK_PAUSED else RolledBack
+        return Outcome(error, rollback_message(service)) if is_over else None
     if view.phase is Phase.REMOVING:
         return Outcome(Superseded, f"{service.name}: service is being removed")
     if view.is_awaiting_promotion:

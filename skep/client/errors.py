@@ -144,7 +144,7 @@ class RolledBack(WaitError):
 
 
 class UpdatePaused(WaitError):
-    """The update failed and is paused. Resubmit the update to resume it, or roll back."""
+    """The update or its rollback failed and is paused. Resume it, deploy a fix, or roll back."""
 
 
 class NoEvidence(UpdatePaused):

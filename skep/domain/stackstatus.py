@@ -122,10 +122,11 @@ def has_failed(update: StackUpdate) -> bool:
 def desired_revision(stack: Stack, view: ServiceView) -> int:
     """Return a service's desired revision according to its stack's spec.
 
-    This is the current revision, unless the service was rolled back and the stack was not.
+    This is the current revision, unless the service was rolled back alone after the last deploy.
     """
     service = view.service
-    if service.requested_revision == service.revision:
+    is_earlier = stack.last_deploy is not None and service.revision < stack.last_deploy.revision
+    if is_earlier or service.requested_revision == service.revision:
         return service.revision
     tasks = (spec.task for spec in stack.spec.services if spec.name == service.name)
     return service.revision if service.spec.task in tasks else service.requested_revision
@@ -137,10 +138,10 @@ def service_verdict(stack: Stack, view: ServiceView) -> StackVerdict:
         return StackVerdict.SUCCEEDED
     if view.phase in (Phase.UPDATING, Phase.ROLLING_BACK):
         return StackVerdict.PENDING
-    if desired_revision(stack, view) != view.service.revision:
-        return StackVerdict.ROLLED_BACK
     if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED):
         return StackVerdict.PAUSED
+    if desired_revision(stack, view) != view.service.revision:
+        return StackVerdict.ROLLED_BACK
     if view.phase is Phase.GAVE_UP:
         return StackVerdict.FAILED
     return StackVerdict.SUCCEEDED if view.is_converged else StackVerdict.PENDING
@@ -170,7 +171,7 @@ def _classify_failure(update: StackUpdate, services: Sequence[ServiceView]) -> S
         return StackVerdict.FAILED
     # ROLLED_BACK implies a working stack, so it does not apply if a failed service remains on its
     # new version.
-    is_restored = update.state.is_rollback and not (update.partial and update.partial.failed)
+    is_restored = not update.state.is_paused and not (update.partial and update.partial.failed)
     return StackVerdict.ROLLED_BACK if is_restored else StackVerdict.PAUSED
 
 

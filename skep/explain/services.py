@@ -423,6 +423,8 @@ def _updating(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice
         f"{len(healthy_tasks)} of {inputs.view.desired} slots updated and "
         f"healthy{_failed_slots_text(inputs, update)}{_reason_suffix(update)}"
     )
+    if update.is_restoring:
+        return what, "this is a rollback; if it is stuck, deploy a fix"
     threshold = f"if more than {policy.max_failure_ratio:.0%} of the slots fail"
     outcomes = {
         FailureAction.PAUSE: f"{threshold}, the update pauses",
@@ -444,7 +446,7 @@ def _paused(inputs: DiagnosisInput, update: UpdateStatus) -> tuple[str, Advice |
     return what, join(
         (
             "to resume: " + command(f"skep service update {inputs.name}", "resume", inputs.name),
-            "to roll back: " + rollback_command(inputs.name),
+            *["to roll back: " + rollback_command(inputs.name)] * (not update.is_restoring),
             "or " + remedies.fix_spec_advice(inputs.name, update.cause),
         )
     )

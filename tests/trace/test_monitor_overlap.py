@@ -11,7 +11,7 @@ from skep.client.errors import Superseded
 from skep.client.wait import StackWaiter, is_finishing
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.control import StackView
+from skep.domain.messages.control import StackVerdict, StackView
 from skep.domain.rows.objects import Service
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -274,6 +274,7 @@ def test_dependents_are_restored_even_if_their_dependency_cannot_be(stage: Stage
     stage.fail("api.1")
     run_without(stage, "api")
     assert stack_update(stage).state is UpdateState.ROLLBACK_PAUSED
+    assert stackstatus.evaluate(stage.stack(), ()).verdict is StackVerdict.PAUSED
     assert list_releases(stage) == [set(), {"1"}, {"1"}]
 
 

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from skep.client import RolledBack
+from skep.cli.views.convergence import next_steps
+from skep.client import RolledBack, UpdatePaused
 from skep.client.wait import StackWaiter
 from skep.domain.base import replace
 from skep.domain.messages.control import (
@@ -754,3 +755,26 @@ def test_return_of_storage_that_a_successor_has_used_needs_a_confirmation(stage:
     deploy(stage, db(1, "app", mounts=()), db(2))
     with pytest.raises(CallError, match="use force"):
         stage.deploy(shop(), prune=True, rollback=True, undo_from=2, reject_downgrade=True)
+
+
+def test_hotfix_succeeds_after_another_service_was_rolled_back_alone(stage: Stage) -> None:
+    deploy(stage, service("api", 1), web(1))
+    for version in (2, CRASHING):
+        stage.update(web(version, update=UpdatePolicy(failure_action=FailureAction.ROLLBACK)))
+        run(stage)
+    stage.deploy(shop(service("api", 2)), partial=True)
+    run(stage)
+    tables, stack = stage.store.tables, stage.stack()
+    services = [service_view(tables, row) for row in tables.all(Service)]
+    view = read_report(tables, stack, stack.revision).evaluate(services)
+    assert StackWaiter(0.0, revision=stack.revision).is_done(view, 60.0)
+
+
+def test_failed_manual_rollback_suggests_no_command_that_is_rejected(stage: Stage) -> None:
+    for version in (CRASHING, 2):
+        deploy(stage, web(version))
+    roll_back(stage, to=1)
+    view = service_view(stage.store.tables, stage.service("web"))
+    with pytest.raises(CallError, match="no previous spec"):
+        stage.roll_back("web")
+    assert "skep service rollback web" not in dict(next_steps(UpdatePaused("", ()), view))

@@ -66,8 +66,6 @@ async def follow_abort(
                     revision=deploy.revision or None,
                 )
         except RolledBack as error:
-            if reporter.view is not None and reporter.view.status is StackStatus.ROLLBACK_PAUSED:
-                raise
             output.note(printable(str(error)))
         service = (await cluster.services.get(service.id)).service
     await _converge(cluster, service, options)

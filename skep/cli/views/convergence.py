@@ -340,7 +340,8 @@ def _next_steps(
     why = (f"skep why service/{name}", "diagnose each slot")
     logs = [(f"skep service logs {name}", "show its logs")] * has_output
     update = service.update
-    if isinstance(error, RolledBack) and update is not None:
+    is_undone = isinstance(error, UpdatePaused) and service.requested_revision != service.revision
+    if (is_undone or isinstance(error, RolledBack)) and update is not None:
         steps = [
             (
                 f"skep history service/{name} --from {update.revision}",
@@ -358,7 +359,7 @@ def _next_steps(
     if isinstance(error, UpdatePaused) and update is not None:
         resume = (f"skep service update {name}", "resume the update")
         roll_back = (f"skep service rollback {name}", "roll back to the previous revision")
-        return [*[roll_back] * rollback, resume, *logs, why]
+        return [*[roll_back] * (rollback and not update.is_restoring), resume, *logs, why]
     if isinstance(error, TasksFailed):
         return [*logs, why, *[(f"skep restart service/{name}", "retry")] * restart]
     if isinstance(error, Superseded):

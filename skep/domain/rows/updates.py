@@ -136,6 +136,11 @@ class UpdateStatus(Struct, frozen=True, kw_only=True):
         """
         return self.state.is_on_trial and not self.is_proven and self.policy.monitor_ns > 0
 
+    @property
+    def is_restoring(self) -> bool:
+        """Whether it applies a stack's manual rollback, and so has no revision to return to."""
+        return self.base_revision == self.revision
+
 
 class ServiceChange(Struct, frozen=True, kw_only=True):
     """A change to one service within a stack update."""

@@ -164,7 +164,7 @@ def test_paused_or_slow_rollback_is_reported(harness: Harness) -> None:
         )
         harness.agents.script("web", Exit(1), revision=1, slot=1)
         reason = harness.wait_for(UpdateState.ROLLBACK_PAUSED).message
-        assert await harness.expect_failure(sdk, service, RolledBack) == (
+        assert await harness.expect_failure(sdk, service, UpdatePaused) == (
             f"web: {reason}; the rollback from revision 2 to revision 1 is paused"
         )
 
