@@ -778,3 +778,30 @@ def test_failed_manual_rollback_suggests_no_command_that_is_rejected(stage: Stag
     with pytest.raises(CallError, match="no previous spec"):
         stage.roll_back("web")
     assert "skep service rollback web" not in dict(next_steps(UpdatePaused("", ()), view))
+
+
+def test_retained_service_does_not_return_to_storage_that_it_gave_away(stage: Stage) -> None:
+    deploy(stage, db(1, "app"), web(1))
+    stage.deploy(shop(db(2, "app"), web(2)))
+    run(stage, stalled=["web"])
+    stage.deploy(shop(db(3, "app", mounts=()), db(3), web(CRASHING)))
+    run(stage, stalled=["web"])
+    run(stage)
+    assert serving(stage, "app", "db", "web") == ["3", "3", "1"]
+
+
+def test_successor_waits_for_a_writer_that_is_pruned_during_their_handover(stage: Stage) -> None:
+    deploy(stage, db(1, "app"))
+    stage.deploy(shop(db(2, "app", mounts=()), db(2)))
+    stage.deploy(shop(db(2)), prune=True)
+    run(stage, stalled=["app"])
+    assert not commands(stage, "db")
+    run(stage)
+    assert (serving(stage, "db"), exists(stage, "app")) == (["2"], False)
+
+
+def test_rollback_does_not_wait_for_a_job_whose_run_was_replaced(stage: Stage) -> None:
+    deploy(stage, job(1), web(1))
+    stage.update(job(2))
+    deploy(stage, job(3), web(CRASHING))
+    assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED

@@ -12,6 +12,7 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
+from skep.domain.rows.handovers import ServiceHandover
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import parse_image
@@ -222,7 +223,9 @@ def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
     """Return whether a service could be the successor of `old`, as opposed to an existing peer."""
     if new.mode.is_job is not old.spec.mode.is_job:
         return False
-    is_new = view.named(Service, new.name) is None or new.name in old.heirs
+    handover = old.handover or ServiceHandover()
+    takers = (item.name for item in handover.successors if handover.gives_storage_to(item))
+    is_new = view.named(Service, new.name) is None or new.name in takers
     return is_new or takes_over(view, new, old.spec)
 
 

@@ -167,6 +167,8 @@ class DependencyChecker:
             return not change.is_waiting
         if self._is_outage_tolerated(status):
             return True
+        if (job := status.service.job) and status.phase is Phase.WAITING and not job.active:
+            return True  # A rollback has restored it without a run.
         if self._is_healthy(status):
             return self._stable_at(change, status) <= self._now_ns
         may_fail = change.is_retained or self.is_optional(change.name)

@@ -185,6 +185,8 @@ class _Rollback:
         for row in (self._services[name] for name in self._retained):
             if is_awaited(tx, row) or (row.handover and not row.handover.retained.is_empty):
                 return f"the handover of {row.name} has not finished"
+            if rival := undo.find_rival(tx, row, self._targets[row.name].spec):
+                return rival
         # A replaced release may have renamed a service, and started it under its other name.
         interim = {c.name for c in self._failed.changes if c.before is None and c.after is None}
         history = revisions_of(tx, self._stack) if interim else ()
