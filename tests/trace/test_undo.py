@@ -805,3 +805,11 @@ def test_rollback_does_not_wait_for_a_job_whose_run_was_replaced(stage: Stage) -
     stage.update(job(2))
     deploy(stage, job(3), web(CRASHING))
     assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
+
+
+def test_rollback_does_not_restore_two_writers_of_the_same_storage(stage: Stage) -> None:
+    deploy(stage, db(1, "app"), db(1, mounts=()), web(1))
+    stage.deploy(shop(db(2, "app", mounts=()), db(2), web(2)))
+    run(stage, stalled=["web"])
+    deploy(stage, db(2, "app", mounts=()), web(CRASHING), prune=True)
+    assert serving(stage, "app", "db", "web") == ["2", "2", "1"]

@@ -212,6 +212,8 @@ def _list_rivals(
     """Describe the storage and traffic of restored services that other services have taken."""
     specs = (*stack.spec.services, *(row.spec for row in records.list_services(view, stack.id)))
     others = list(dict.fromkeys(spec for spec in specs if spec.name not in changes))
+    # The specs before a release that has replaced others may never have run together.
+    others += (change.before for change in changes.values() if change.before)
     deployed = [by_name(row.spec.services) for row in history]
 
     def find_shared(first: ServiceSpec | None, second: ServiceSpec | None) -> str:
@@ -227,7 +229,7 @@ def _list_rivals(
 
     for name, change in changes.items():
         has_lost = describe_claims(change.before) != describe_claims(change.after)
-        for other in others if has_lost else ():
+        for other in (spec for spec in others if spec.name != name) if has_lost else ():
             resource = find_shared(change.before, other)
             # Services that a deploy has declared side by side share it on purpose.
             intended = (
