@@ -103,8 +103,9 @@ def describe_restored_services(plan: PlanStackResponse) -> Iterator[str]:
             fields = join_names(
                 [*map(_name_change, diff.changes(item.old, item.new))], FIELDS_LIMIT
             )
+            move = f"will go from revision {item.revision} to {item.restores}"
             effect = with_reason(
-                f"will go from revision {item.revision} to {item.restores}", fields
+                "will be scaled" if item.revision == item.restores else move, fields
             )
         yield f"{item.name} {effect}"
 
