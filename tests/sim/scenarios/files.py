@@ -128,6 +128,7 @@ async def secret_variables(world: World) -> None:
         for value in (SECRET_MARKER + b"old", SECRET_MARKER + b"new"):
             secrets = (SecretSpec(name="key", data=value),)
             await client.stacks.deploy(StackSpec(name=STACK, services=(app,)), secrets=secrets)
+            await client.stacks.wait(STACK, timeout_s=WAITS_S)
             await expect(value)
         await client.stacks.rollback(STACK)
         await expect(SECRET_MARKER + b"old")

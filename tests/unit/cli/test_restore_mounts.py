@@ -56,7 +56,10 @@ def make_mixed(shell: Shell) -> None:
 
 @pytest.mark.parametrize("name", ["db", "renamed"])
 def test_files_are_staged_and_each_dump_is_loaded_in_isolation(shell: Shell, name: str) -> None:
-    succeed(shell, f"stack deploy --accept-new-storage shop --prune -c {shell.file(MIXED % name)}")
+    # One deploy cannot both rename the writer of a volume and add another.
+    for step in dict.fromkeys(("db", name)):
+        path = shell.file(MIXED % step)
+        succeed(shell, f"stack deploy --accept-new-storage shop --prune -c {path}")
     make_mixed(shell)
     steps: list[object] = []
 
