@@ -10,11 +10,12 @@ from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.service import ExposedPort, Port, RestartPolicy
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import ExposedPort, Port, RestartPolicy, UpdateOrder, UpdatePolicy
 from skep.explain.drains import drain_text
 from tests.trace.support.canaries import cluster
 from tests.trace.support.members import override, set_status, start
-from tests.trace.support.stacks import deploy, run, service, shop
+from tests.trace.support.stacks import deploy, run, service, shop, stack_update
 from tests.trace.support.stage import Stage, spec
 
 
@@ -72,3 +73,21 @@ def test_new_target_of_a_published_port_must_listen(
     stage.advance(301)
     run(stage)
     assert stage.service().spec.ports[0].target == target
+
+
+def test_task_that_a_tolerated_failure_leaves_behind_keeps_its_old_target() -> None:
+    stage, policy = cluster(), UpdatePolicy(order=UpdateOrder.START_FIRST, max_failure_ratio=0.5)
+    old, new = (
+        service("web", n, replicas=2, update=policy, ports=(Port(published=8080, target=80 + n),))
+        for n in (1, 2)
+    )
+    deploy(stage, old)
+    for task in stage.tasks():
+        set_status(stage, task, listening=Listening.YES, open_ports=(81,))
+    stage.deploy(shop(new))
+    for _ in range(10):
+        stage.advance(60)
+        while stage.work(lambda t, state: None if (t.slot, t.revision) == (2, 2) else state):
+            stage.settle()
+    assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
+    assert sorted(task.revision for task in stage.tasks() if task.status.is_up) == [1, 2]

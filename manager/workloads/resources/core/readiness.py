@@ -115,7 +115,8 @@ def target_problems(view: View, service: Service, tasks: Iterable[Task]) -> tupl
     network = find_shared_network(view, service, service.spec)
     if network is not None and (network.has_pending or network.has_stopped):
         return ()
-    for status in (task.status for task in tasks if task.is_wanted):
+    # The tasks of an earlier revision keep their own target.
+    for status in (t.status for t in tasks if t.is_wanted and t.revision == service.task_revision):
         is_known = (
             status.listening is Listening.WAIVED or 0 < len(status.open_ports) < OPEN_PORTS_LIMIT
         )
