@@ -178,7 +178,7 @@ def add_deploy_flags(deploy: Parser) -> None:
     deploy.argument("services", "SERVICE", "only deploy these services", nargs="*")
     deploy.switch("--no-deps", "do not also deploy the dependencies of the named services")
     deploy.switch("-q --quiet", "suppress progress output")
-    text = "keep the changes if the deploy fails, instead of rolling back the whole stack"
+    text = "keep the changes if the deploy fails, instead of rolling them back"
     deploy.switch("--keep", text)
     budget_override(deploy)
     storage_confirmation(deploy)
