@@ -6,7 +6,7 @@ another service must not share it, so it waits until the previous writer's tasks
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 
 from skep.domain.base import NodeId
 from skep.domain.rows.nodes import Node, NodeState
@@ -61,9 +61,11 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
     }
     if not volume_owners and not has_writable_storage(service.spec):
         return _excluding_tasks(view, service) if service.spec.task.is_exclusive else []
-    service_tasks = tuple(view.tasks_of_service(service.id))
-    retained = {name for task in service_tasks for _, name in task.volumes}
+    retained = {name for task in view.tasks_of_service(service.id) for _, name in task.volumes}
     targets = _target_specs(view, service)
+    # A successor whose handover has been reversed must not start with the storage after all.
+    own_target = _find_own_target(view, service, targets)
+    is_leaving = own_target is None or own_target.task.run.mounts != service.spec.task.run.mounts
     homes = _find_data_nodes(view, service)
     # An update does not wait for the old tasks on a lost node.
     stopping = {
@@ -78,20 +80,22 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
         if service.name in other_service.heirs and not other_service.is_removing:
             writers += _list_blockers(view, other_service)
         elif other_service.id != service.id and (
-            other_service.name in volume_owners
+            (is_leaving and other_service.stack_id == service.stack_id)
+            or other_service.name in volume_owners
             or other_service.name in targets
             or other_service.id in stopping
             or _is_changing(other_service)
         ):
             target = targets.get(other_service.name, other_service.spec)
+            both = (own_target, None if other_service.is_removing else target)
             # Comparing mounts is slow, and gives the same result for all tasks of a revision.
             is_handing_over: dict[int, bool] = {}
             for task, spec in _live_tasks(view, other_service, homes):
                 if task.revision not in is_handing_over:
                     is_handing_over[task.revision] = (
                         write_same_storage(spec, service.spec)
-                        and (other_service.is_removing or not write_same_storage(spec, target))
-                        and not _has_written(view, service_tasks, spec)
+                        and not all(item and write_same_storage(spec, item) for item in both)
+                        and not _has_written(view, service, spec)
                     )
                 has_volume = any(name in retained for _, name in task.volumes)
                 inherits_volumes = other_service.is_removing and (
@@ -142,6 +146,16 @@ def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:
     return {spec.name: spec for spec in stack.spec.services if spec.name in waiting}
 
 
+def _find_own_target(
+    view: View, service: Service, targets: Mapping[str, ServiceSpec]
+) -> ServiceSpec | None:
+    """Return the spec that a service will have, or None if a release is going to prune it."""
+    stack = view.get(Stack, service.stack_id or "")
+    update = None if stack is None else stack.unfinished_update
+    is_pruned = update is not None and service.name in update.removed
+    return None if is_pruned else targets.get(service.name, service.spec)
+
+
 def _is_changing(service: Service) -> bool:
     status = service.update
     is_updating = status is not None and (status.state.is_active or status.state.is_paused)
@@ -161,11 +175,15 @@ def _live_tasks(
             yield task, spec
 
 
-def _has_written(view: View, tasks: tuple[Task, ...], writer_spec: ServiceSpec) -> bool:
-    """Return whether any of the tasks has already run alongside a writer with `writer_spec`."""
+def _has_written(view: View, service: Service, writer_spec: ServiceSpec) -> bool:
+    """Return whether a service has already run alongside a writer with `writer_spec`."""
+    # Storage that it has given up in the meantime must be handed back.
+    rows = view.revisions_of(service.id)
+    gaps = [row.created_at_ns for row in rows if not write_same_storage(row.spec, writer_spec)]
     started = {
         (task.service_id, task.revision)
-        for task in tasks
+        for task in view.tasks_of_service(service.id)
+        if not task.is_terminal or all(at_ns < task.created_at_ns for at_ns in gaps)
         if task.healthy_at_ns is not None or task.desired_state is DesiredState.RUNNING
     }
     specs = (spec_of(view, *revision) for revision in started)

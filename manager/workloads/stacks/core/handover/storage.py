@@ -99,7 +99,13 @@ def remove_abandoned_heirs(
     Raises:
         CallError: The deploy does not prune such an heir.
     """
-    abandoned = {name for old in services for name in old.heirs} - {s.name for s in stack.services}
+    specs = {service.name: service.spec for service in services}
+    abandoned = {
+        name
+        for old in services
+        for name in _list_storage_takers(old)
+        if name in old.heirs or (name in specs and write_same_storage(old.spec, specs[name]))
+    } - {spec.name for spec in stack.services}
     for heir in (service for service in services if service.name in abandoned):
         if heir.name not in pruned:
             raise failed_precondition(
@@ -223,10 +229,13 @@ def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
     """Return whether a service could be the successor of `old`, as opposed to an existing peer."""
     if new.mode.is_job is not old.spec.mode.is_job:
         return False
-    handover = old.handover or ServiceHandover()
-    takers = (item.name for item in handover.successors if handover.gives_storage_to(item))
-    is_new = view.named(Service, new.name) is None or new.name in takers
+    is_new = view.named(Service, new.name) is None or new.name in _list_storage_takers(old)
     return is_new or takes_over(view, new, old.spec)
+
+
+def _list_storage_takers(old: Service) -> list[str]:
+    handover = old.handover or ServiceHandover()
+    return [new.name for new in handover.successors if handover.gives_storage_to(new)]
 
 
 def _may_write(service: Service) -> bool:
