@@ -27,11 +27,12 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import Mount, MountKind
-from skep.errors import CallError
+from skep.errors import CallError, Rejected
 from skep.manager.api.control.core.lifecycle import take_down_stack
 from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
+from skep.manager.workloads.authorization.core import writes
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core.releases import records
 from tests.trace.support.events import stage
@@ -268,3 +269,14 @@ def test_releasing_dependent_keeps_same_named_service_of_another_stack(
     assert (paused.state, paused.failed) == (UpdateState.PAUSED, "web")
     assert "already exists outside this stack" in paused.message
     _assert_unchanged(stage, other)
+
+
+def test_step_that_has_become_invalid_pauses(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    def reject(_: Transaction) -> None:
+        raise Rejected("the secret is not text")
+
+    stage.deploy(gated())
+    monkeypatch.setattr(writes, "_check_secret_values", reject)
+    run(stage)
+    assert stack_update(stage).state is UpdateState.PAUSED
+    assert "the secret is not text" in stack_update(stage).message

@@ -1,21 +1,21 @@
-"""Determines which services a rollback would downgrade, for plans and for confirmations."""
+"""Determines whose data a rollback would downgrade, for plans, confirmations and pauses."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import cached_property
+from typing import NamedTuple
 
 from skep.domain.base import replace
 from skep.domain.messages.planning import PlannedService
 from skep.domain.releases import is_file_edit, is_same_version, step_jobs
+from skep.domain.revisions import by_name
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import (
     find_storage_roots,
     has_writable_storage,
-    writable_storage_of,
     write_same_storage,
 )
 from skep.errors import CallError, Code
@@ -25,7 +25,9 @@ from skep.manager.orchestration.orchestrator.core.downgrades import (
     allows_downgrade,
     last_started,
 )
+from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.releases import records
 
 # Maximum number of mounts that one search may inspect, which takes about 0.1 s.
 WORK_LIMIT = 20_000
@@ -67,20 +69,14 @@ def downgraded_services(
     """
     if stack is None:
         return ()
-    history = revisions_of(view, stack)
-    number = next((row.number for row in history if row.spec == spec), 0)
-    specs = [item for row in history if row.number > number for item in row.spec.services]
-    for release in view.releases_of(stack.id):
-        if release.kind is ReleaseKind.UPDATE and release.number > number:
-            specs += (change.after for change in release.changes if change.after)
-    later = _StorageHistory(view, specs)
+    history = StorageHistory(view, stack)
     return tuple(
         target.name
         for target in spec.services
         if written is None or target.name in written
         # A rollback does not run jobs, but scheduled jobs will still run later.
-        if (not target.mode.is_job or target.schedule is not None)
-        and _is_downgrade(view, target, later)
+        if not target.mode.is_job or target.schedule is not None
+        if _has_started_other_version(view, target) or history.find_later_writer(target)
     )
 
 
@@ -93,18 +89,11 @@ def reject_downgrades(
         raise CallError(Code.FAILED_PRECONDITION, message, {"downgrades": ",".join(names)})
 
 
-def _is_downgrade(view: View, target: ServiceSpec, later: _StorageHistory) -> bool:
-    """Return whether `target` would run on data that another version has written.
-
-    `later` holds the specs that the rollback undoes.
-    """
+def _has_started_other_version(view: View, target: ServiceSpec) -> bool:
+    """Return whether an existing service has last written its data with another version."""
     service = view.named(Service, target.name)
     if service is None or service.is_removing:
-        # It was removed or renamed, so only the stack's history shows what has used its storage.
-        return later.has_other_writer(target)
-    regained = {*writable_storage_of(target)} - {*writable_storage_of(service.spec)}
-    if regained and later.has_other_writer(target):
-        return True
+        return False
     started = last_started(view, service)
     if started is None or any(is_same_version(s, target) for s in (service.spec, started.spec)):
         return False
@@ -117,33 +106,88 @@ def _is_downgrade(view: View, target: ServiceSpec, later: _StorageHistory) -> bo
     )
 
 
-class _StorageHistory:
-    """An index of service specs by storage, valid for a single request."""
+class _Use(NamedTuple):
+    """A spec that a service was given in revision `number`."""
 
-    def __init__(self, view: View, specs: Collection[ServiceSpec]) -> None:
-        self._view = view
-        self._specs = specs
-        self._work = sum(len(spec.task.run.mounts) for spec in self._specs)
+    number: int
+    spec: ServiceSpec
+    is_known: bool = True
+    """False if it stands for an update of `spec` that was cut short, and is no longer stored."""
 
-    def has_other_writer(self, target: ServiceSpec) -> bool:
-        """Return whether another version has written to the storage of `target`.
 
-        This includes inherited anonymous volumes. Once `WORK_LIMIT` is exceeded, the result is True
-        for every target that has storage.
+class StorageHistory:
+    """The specs that may have written to a stack's storage, valid for a single decision.
+
+    A service knows which of its versions have started. That is lost when it is removed, so every
+    spec that the stack has recorded for it then counts as started.
+    """
+
+    def __init__(self, view: View, stack: Stack, *, is_automatic: bool = False) -> None:
+        self._view, self._stack, self._is_automatic = view, stack, is_automatic
+        self._work = 0
+
+    def find_later_writer(self, target: ServiceSpec, since: int = 0) -> str:
+        """Return a service that may have written to a spec's storage since the spec did, or "".
+
+        Revisions before `since` are ignored. For the versions that the target's existing service
+        has started, see `last_started`. Once `WORK_LIMIT` is exceeded, a writer is assumed.
         """
-        roots, heirs = find_storage_roots(target), self._heirs.get(target.name, set())
-        if self._work > WORK_LIMIT:
-            return bool(roots or heirs)
-        for key in (*roots, *((Volume, name) for name in heirs)):
-            for spec in self._specs_by_key.get(key, ()):
-                self._work += 1 + len(spec.task.run.mounts) + len(target.task.run.mounts)
-                if self._work > WORK_LIMIT:
-                    return True
-                if not is_same_version(target, spec) and (
-                    spec.name in heirs or write_same_storage(target, spec)
-                ):
-                    return True
-        return False
+        heirs = self._heirs.get(target.name, set())
+        keys = (*find_storage_roots(target), *((Volume, name) for name in sorted(heirs)))
+        service = records.find_service(self._view, self._stack.id, target.name)
+        if not keys or (service and is_same_version(service.spec, target)):
+            return ""
+        if self._size > WORK_LIMIT:
+            return target.name
+        if started := None if service is None else last_started(self._view, service):
+            tasks = filter(is_running, self._view.tasks_of_service(started.service_id))
+            if any(task.revision == started.task_revision for task in tasks):
+                return ""
+            since = max(since, started.number)
+        else:
+            own = self._uses.get((Volume, target.name), ())
+            numbers = (use.number for use in own if is_same_version(use.spec, target))
+            since = max(since, min(numbers, default=0))
+        for use in (use for key in keys for use in self._uses.get(key, ())):
+            spec = use.spec
+            if use.number < since or (started and spec.name == target.name):
+                continue
+            if self._is_automatic and (spec.mode.is_job or allows_downgrade(spec)):
+                continue
+            self._work += 1 + len(spec.task.run.mounts) + len(target.task.run.mounts)
+            if self._work > WORK_LIMIT or (
+                not (use.is_known and is_same_version(target, spec))
+                and (spec.name in heirs or write_same_storage(target, spec))
+                and not self._are_peers(target.name, spec.name)
+                and self._may_have_started(use)
+            ):
+                return spec.name
+        return ""
+
+    def _are_peers(self, name: str, other: str) -> bool:
+        """Return whether two services share storage on purpose. If they no longer do, Skep asks."""
+        return name != other and any(
+            name in specs and other in specs and write_same_storage(specs[name], specs[other])
+            for specs in (self._deployed if self._is_automatic else self._deployed[:1])
+        )
+
+    def _may_have_started(self, use: _Use) -> bool:
+        view, update = self._view, self._stack.update
+        service = records.find_service(view, self._stack.id, use.spec.name)
+        if service is None:
+            waiting = (c for c in (update.services if update else ()) if c.is_pending)
+            return all(use.number < c.revision for c in waiting if c.name == use.spec.name)
+        if started := last_started(view, service):
+            return use.number <= started.number
+        return all(use.number < row.number for row in view.revisions_of(service.id))
+
+    @cached_property
+    def _size(self) -> int:
+        return sum(len(use.spec.task.run.mounts) for use in self._list_uses())
+
+    @cached_property
+    def _deployed(self) -> list[dict[str, ServiceSpec]]:
+        return [by_name(row.spec.services) for row in revisions_of(self._view, self._stack)]
 
     @cached_property
     def _heirs(self) -> dict[str, set[str]]:
@@ -157,9 +201,22 @@ class _StorageHistory:
         return heirs
 
     @cached_property
-    def _specs_by_key(self) -> dict[object, list[ServiceSpec]]:
-        specs: dict[object, list[ServiceSpec]] = {}
-        for spec in self._specs:
-            for key in (*find_storage_roots(spec), (Volume, spec.name)):
-                specs.setdefault(key, []).append(spec)
-        return specs
+    def _uses(self) -> dict[object, list[_Use]]:
+        """The recorded specs, by the roots of their storage and by the name of their service."""
+        uses: dict[object, list[_Use]] = {}
+        for use in self._list_uses():
+            for key in (*find_storage_roots(use.spec), (Volume, use.spec.name)):
+                uses.setdefault(key, []).append(use)
+        return uses
+
+    def _list_uses(self) -> Iterator[_Use]:
+        for row in revisions_of(self._view, self._stack):
+            specs = (spec for spec in row.spec.services if spec.name not in row.skipped)
+            yield from (_Use(row.number, spec) for spec in specs)
+        # Only releases hold the specs of single updates.
+        for release in records.list_releases(self._view, self._stack.id):
+            for change in release.changes:
+                if change.before and change.revision and not change.after:
+                    yield _Use(change.revision, change.before)
+                if change.after:
+                    yield _Use(release.number, change.after, change.after != change.before)

@@ -20,6 +20,7 @@ from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
 from skep.domain.rows.stacks import DeployResult, Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome, ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.storage import has_writable_storage
 from skep.explain.stacks import describe_rollback
 from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
@@ -562,6 +563,13 @@ def _join(
     """Put a service's new spec in the place of the one that an open deploy has for it."""
     name, status = new.name, release.status
     progress = next((change for change in status.services if change.name == name), None)
+    has_data = has_writable_storage(new.spec, tx.tasks_of_service(new.id))
+    if name in status.removed and has_data and not is_rollback:
+        # Nothing would record that this version has had the data.
+        raise failed_precondition(
+            f"revision {release.number} is removing service {name!r}, which has storage; to keep "
+            "and change it, deploy a stack file that declares it"
+        )
     if progress is None:
         return new  # The deploy removes the service, or has left it as an orphan.
     is_withdrawn = old.canary is not None and old.canary.phase.keeps_stable and new.canary is None

@@ -166,9 +166,9 @@ def _take_step(tx: Transaction, release: Release, take: _Step) -> int | None:
         try:
             _check_size(step)
             check_deferred_step(step, tx, release, caller, rollback=is_rollback)
-        except CallError as error:
-            _pause(tx, release, step, error.message)
-            audit_deferred(tx, action, stack.name, error.message[:TEXT_LIMIT])
+        except (CallError, Rejected) as error:
+            _pause(tx, release, step, str(error))
+            audit_deferred(tx, action, stack.name, str(error)[:TEXT_LIMIT])
             return None
         audit_deferred(step, action, stack.name)
     quotas.set_owner(step, release.owner)
@@ -213,7 +213,9 @@ def _follow_service(tx: Transaction, release: Release) -> None:
     rows = (records.find_service(tx, release.stack_id, name) for name in release.list_names())
     service = next(rows, None)
     if service is None:
-        records.discard(tx, release)
+        # It stays on record, because it may have changed the service's data.
+        release = records.as_unreleased(release, release.list_names())
+        records.save(tx, records.as_committed(release, tx.now_ns))
     elif service.released_revision == service.revision:
         records.save_as_latest(tx, records.as_committed(release, tx.now_ns))
     elif service.update and service.update.state.is_paused and release.status.state.is_active:
@@ -416,9 +418,7 @@ def _change_service(tx: Transaction, service: Service, spec: ServiceSpec, releas
         trial = Transaction(tx, tx.now_ns)
         try:
             check_release(trial, service, revisions.change(trial, service, spec), "spec")
-        except CallError as error:
-            return error.message
-        except Rejected as error:
+        except (CallError, Rejected) as error:
             return str(error)
     revisions.change(tx, service, spec, release=release)
     return ""

@@ -6,7 +6,7 @@ version may have started on writable storage; see `protected_revision`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from skep.domain.base import replace
 from skep.domain.principal import UNKNOWN_PRINCIPAL
@@ -22,7 +22,7 @@ from skep.domain.rows.updates import (
     StackUpdate,
     UpdateState,
 )
-from skep.domain.spec.service import FailureAction
+from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.tasktext import Text
 from skep.domain.updates import lacks_spare_device
 from skep.explain.stacks import describe_cause, describe_kept, describe_rollback, failure
@@ -48,11 +48,11 @@ from skep.manager.workloads.resources.core.stack_revisions import (
     record_ending,
     record_failure,
     record_partial,
-    revisions_of,
 )
 from skep.manager.workloads.stacks.core.handover import plan as handover_plan
 from skep.manager.workloads.stacks.core.handover.steps import is_awaited
 from skep.manager.workloads.stacks.core.releases import records, undo
+from skep.manager.workloads.stacks.core.releases.downgrades import StorageHistory
 
 
 def fail(tx: Transaction, release: Release, name: str, reason: Text, obstacle: str = "") -> None:
@@ -187,13 +187,9 @@ class _Rollback:
                 return f"the handover of {row.name} has not finished"
             if rival := undo.find_rival(tx, row, self._targets[row.name].spec):
                 return rival
-        # A replaced release may have renamed a service, and started it under its other name.
-        interim = {c.name for c in self._failed.changes if c.before is None and c.after is None}
-        history = revisions_of(tx, self._stack) if interim else ()
-        deployed = (spec for row in history for spec in row.spec.services)
-        for other in (spec for spec in deployed if spec.name in interim):
-            if any(c.before and undo.is_handed_over(tx, c.before, other) for c in self._changes):
-                return f"{other.name} may have changed the data of a restored service"
+        specs = (*(row.spec for row in self._targets.values()), *self._list_recreated())
+        if problem := _find_downgrade(tx, self._stack, specs, self._failed.predecessor + 1):
+            return problem
         for change in self._changes:
             spec = change.before if change.revision else None
             if spec and (problem := revisions.find_conflict(tx, spec, names)):
@@ -299,10 +295,14 @@ class _Rollback:
                 yield replace(change, is_waiting=False, since_ns=tx.now_ns, revision=number)
         for name in targets:
             pair_restored_counts(tx, name)
+        for spec in self._list_recreated():
+            yield ServiceChange(name=spec.name, revision=number, message="being restored")
+
+    def _list_recreated(self) -> Iterator[ServiceSpec]:
         for gone in (c for c in self._changes if c.after is None and c.name not in self._services):
             # Recreating a job would run it again, unless it has triggers.
             if gone.revision and gone.before and not gone.before.runs_on_deploy:
-                yield ServiceChange(name=gone.name, revision=number, message="being restored")
+                yield gone.before
 
     def _record_revision(self, failed: Release, number: int, message: Text) -> None:
         tx, restoration, partial = self._tx, self._restoration, failed.status.partial
@@ -362,6 +362,8 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
     else:
         problem = revisions.find_conflict(tx, target.spec) or find_restore_problem(tx, target.spec)
         problem = problem or undo.find_rival(tx, service, target.spec)
+        if stack := tx.get(Stack, service.stack_id or ""):
+            problem = problem or _find_downgrade(tx, stack, (target.spec,), target.number)
         problem = problem or find_rollback_denial(tx, service, target)
     if target is None or problem:
         reason = f"not rolled back because {problem}; " + status.reason
@@ -381,6 +383,15 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
     pair_restored_counts(tx, service.name)
     if target.number == status.base_revision:
         records.forget(tx, service, target.number)
+
+
+def _find_downgrade(view: View, stack: Stack, specs: Iterable[ServiceSpec], since: int) -> str:
+    """Describe data that has been in other hands from revision `since` on, or return ""."""
+    history = StorageHistory(view, stack, is_automatic=True)
+    for spec in (spec for spec in specs if not spec.runs_on_deploy):
+        if writer := history.find_later_writer(spec, since):
+            return f"{writer} may have changed the data of a restored service"
+    return ""
 
 
 def _find_protected(view: View, service: Service, target: Revision | None) -> Revision | None:
