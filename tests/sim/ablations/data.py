@@ -51,6 +51,11 @@ def _after_event(event: str, state: State, violation: str, remove: Removal) -> A
     return Ablation(remove, scenario, range(3), (violation,))
 
 
+def _start_abandoned_heirs(patch: pytest.MonkeyPatch) -> None:
+    _stub(renames, "remove_abandoned_heirs", None)(patch)
+    patch.setattr(writers, "_find_own_target", lambda _view, service, _targets: service.spec)
+
+
 def _ignore_read_paths(patch: pytest.MonkeyPatch) -> None:
     for module in (dependencies, copies):
         patch.setattr(module, "list_read_paths", lambda _: [])
@@ -162,7 +167,7 @@ DATA = {
         _stub(handover_plan, "reject_chains", None),
     ),
     "the successor of an undone rename does not start": _during_replacement(
-        "undone rename", SECOND_WRITER, _stub(renames, "remove_abandoned_heirs", None)
+        "undone rename", SECOND_WRITER, _start_abandoned_heirs
     ),
     "a new service waits for a removed writer": _during_replacement(
         "creation after a removal", SECOND_WRITER, _stub(writers, "_is_changing", False)

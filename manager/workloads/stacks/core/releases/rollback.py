@@ -183,7 +183,9 @@ class _Rollback:
             return self._restoration.conflict
         tx, names = self._tx, [change.name for change in self._changes]
         for row in (self._services[name] for name in self._retained):
-            if is_awaited(tx, row) or (row.handover and not row.handover.retained.is_empty):
+            has_heir = any(name in self._targets for name in row.heirs)
+            is_giving = has_heir or (row.handover and not row.handover.retained.is_empty)
+            if is_giving or is_awaited(tx, row):
                 return f"the handover of {row.name} has not finished"
             if rival := undo.find_rival(tx, row, self._targets[row.name].spec):
                 return rival
