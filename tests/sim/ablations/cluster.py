@@ -271,6 +271,7 @@ def _ignore_restart_loops(patch: pytest.MonkeyPatch) -> None:
 
 def _delay_first_health_check(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(HealthTracker, "delay_s", lambda self, _now: self.check.interval_ns / SECOND_NS)
+    patch.setattr(HealthTracker, "first_delay_s", HealthTracker.delay_s)
 
 
 def _move_stop_first(patch: pytest.MonkeyPatch) -> None:
