@@ -165,13 +165,19 @@ def _is_changing(service: Service) -> bool:
 def _live_tasks(
     view: View, service: Service, homes: Container[NodeId] = ()
 ) -> Iterator[tuple[Task, ServiceSpec]]:
-    """Yield the tasks that may be running. Of lost nodes, only `homes` and fenced tasks count."""
+    """Yield the tasks that may be running, or that start as soon as they have a node.
+
+    Of lost nodes, only `homes` and fenced tasks count.
+    """
     for task in view.tasks_of_service(service.id, include_extra=True):
         node = None if task.node_id is None else view.get(Node, task.node_id)
         spec = spec_of(view, service.id, task.revision)
-        if task.is_terminal or node is None or spec is None:
+        if task.is_terminal or spec is None:
             continue
-        if node.state is not NodeState.DOWN or spec.task.is_exclusive or node.id in homes:
+        if node is None:
+            if task.node_id is None and task.desired_state is DesiredState.RUNNING:
+                yield task, spec
+        elif node.state is not NodeState.DOWN or spec.task.is_exclusive or node.id in homes:
             yield task, spec
 
 
