@@ -46,7 +46,7 @@ class StackWaiter:
 
     Args:
         stable_s: How long the stack must stay successful.
-        revision: The revision to wait for, or None to follow later deploys.
+        revision: The revision to wait for, or None to wait for all releases.
     """
 
     def __init__(self, stable_s: float, revision: int | None = None) -> None:
@@ -65,16 +65,7 @@ class StackWaiter:
         stack, update, held_s = view.stack, view.stack.update, now - self._verdict_since
         if view.verdict is StackVerdict.REMOVED:
             raise self.removed_error(stack.name)
-        if self._revision is not None and stackstatus.is_superseded(stack, self._revision):
-            if stack.complete_revision == self._revision:
-                return True
-            raise Superseded(
-                f"{stack.name}: revision {self._revision} was superseded by revision "
-                f"{stack.revision}",
-                view.services,
-            )
-        if update and update.rollback_message and update.interrupted_revision == self._revision:
-            raise RolledBack(f"{stack.name}: {update.rollback_message}", view.services)
+        self._reject_abandoned(view)
         if view.awaiting_promotion:
             _reject_paused_canaries(view)
             return True
@@ -92,6 +83,17 @@ class StackWaiter:
         if view.verdict is not StackVerdict.PENDING and held_s >= HOLD_S:
             raise _service_failure(view)
         return False
+
+    def _reject_abandoned(self, view: StackView) -> None:
+        """Raise WaitError if the deploy has failed, but the view is about another release."""
+        stack, revision, deploy = view.stack, self._revision, view.stack.last_deploy
+        if revision not in (None, view.revision, stack.revision):
+            message = f"revision {revision} was superseded by revision {stack.revision}"
+            raise Superseded(f"{stack.name}: {message}", view.services)
+        is_reported = stack.update is None or stack.update.state.is_rollback
+        failure = deploy.rollback_message if deploy and revision in (None, deploy.revision) else ""
+        if failure and not is_reported:
+            raise RolledBack(f"{stack.name}: {failure}", view.services)
 
     def _reject_undone(self, view: StackView) -> None:
         """Raise Superseded if a user's rollback has undone one of the deploy's changes."""
@@ -170,7 +172,7 @@ def timeout_error(view: StackView, timeout_s: float) -> NotConverged:
 
 def _service_failure(view: StackView) -> WaitError:
     """Return the error for a service-level failure, as opposed to a failed stack update."""
-    tolerated = {warning.service for warning in view.warnings}
+    tolerated = {*view.excluded, *(warning.service for warning in view.warnings)}
     failed, messages = [], []
     for service in view.services:
         verdict = stackstatus.service_verdict(view.stack, service)

@@ -200,6 +200,13 @@ def test_watch_rolls_back_a_release_that_changed_both(
     assert set(serving(stage).values()) == {1}
 
 
+def test_release_of_another_service_does_not_make_a_join_a_fix(stage: Stage) -> None:
+    release(stage, stack(vpn(), app(owner="")))
+    stage.deploy(stack(vpn(), app(owner=""), other("web")))
+    with pytest.raises(CallError, match="'shop_app' cannot join the group of 'shop_vpn'"):
+        release(stage, stack(vpn(2), app(), other("web")))
+
+
 def test_service_joins_only_after_the_update_of_its_owner(stage: Stage) -> None:
     release(stage, stack(vpn(), app(owner="")))
     call(stage, update_service, update_request(vpn(2)))
@@ -383,10 +390,20 @@ def test_failed_member_rolls_back_the_group_and_its_count(
     assert (serving(stage), counts(stage)) == ({"vpn": 1, "app": 1}, [1, 1])
 
 
+def test_partial_rollback_leaves_a_spec_that_can_be_deployed_again(stage: Stage) -> None:
+    data = (replace(DATA, source="data{{.Task.Slot}}"),)
+    release(stage, stack(vpn(), app(mounts=data), other("web")))
+    group = vpn(2, replicas=2), app(2, mounts=data, replicas=2)
+    failing = stack(*group, other("web", CRASHING), needs="web>app")
+    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
+    release(stage, stage.stack().spec)
+    assert counts(stage) == [1, 1, 1]
+
+
 def test_dependent_that_keeps_its_version_keeps_its_new_owner(stage: Stage) -> None:
     release(stage, stack(app(owner="", mounts=(DATA,)), other("web")))
     failing = stack(vpn(), app(2, mounts=(DATA,)), other("web", CRASHING), needs="web>app")
-    release(stage, failing, UpdateState.ROLLBACK_COMPLETED)
+    release(stage, failing, UpdateState.PAUSED)
     assert serving(stage) == {"vpn": 1, "app": 2, "web": 1}
 
 

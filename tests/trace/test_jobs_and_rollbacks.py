@@ -42,9 +42,9 @@ def roll_back_with_stack(stage: Stage, to: int, *, is_automatic: bool = False) -
         service = stage.service()
         row = tx.get(Revision, revision_id(service.id, to))
         assert row is not None
-        return revisions.roll_back(
-            tx, service, row, "its stack", automatic=is_automatic, start_run=is_automatic
-        )
+        if is_automatic:
+            return revisions.roll_back(tx, service, row, "its stack", automatic=True)
+        return revisions.change(tx, service, row.spec, is_rollback=True)
 
     restored = stage.store.commit(write)
     stage.run()
@@ -110,7 +110,7 @@ def test_change_during_rollback_does_not_start_run(stage: Stage) -> None:
     finish(stage)
 
     def write(tx: Transaction) -> Service:
-        return revisions.change(tx, stage.service(), migration(2), start_run=False)
+        return revisions.change(tx, stage.service(), migration(2), is_rollback=True)
 
     assert stage.store.commit(write).spec == migration(2)
     stage.run()

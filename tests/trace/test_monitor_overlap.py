@@ -11,7 +11,7 @@ from skep.client.errors import Superseded
 from skep.client.wait import StackWaiter, is_finishing
 from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.control import StackView
+from skep.domain.messages.control import StackVerdict, StackView
 from skep.domain.rows.objects import Service
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -203,14 +203,11 @@ def test_an_optional_dependency_does_not_overlap(stage: Stage) -> None:
     assert list_waiting(stage) == ["web"]
 
 
-def test_a_later_deploy_waits_because_it_would_not_be_undone(stage: Stage) -> None:
+def test_a_later_deploy_does_not_wait_for_the_monitor_period_of_another(stage: Stage) -> None:
     deploy_first(stage, chain(1))
     api, web, proxy = build("api", 2, {}), build("web", 1, {}), build("proxy", 1, {})
     deploy(stage, replace(chain(1), services=(api, web, proxy)))
     deploy(stage, chain(2))
-    pass_time(stage, 4)
-    assert list_releases(stage) == [{"2"}, {"1"}, {"1"}]
-    pass_time(stage, 1)
     assert list_releases(stage) == [{"2"}] * 3
 
 
@@ -277,6 +274,7 @@ def test_dependents_are_restored_even_if_their_dependency_cannot_be(stage: Stage
     stage.fail("api.1")
     run_without(stage, "api")
     assert stack_update(stage).state is UpdateState.ROLLBACK_PAUSED
+    assert stackstatus.evaluate(stage.stack(), ()).verdict is StackVerdict.PAUSED
     assert list_releases(stage) == [set(), {"1"}, {"1"}]
 
 
@@ -294,10 +292,9 @@ def test_a_failed_dependent_waits_for_a_dependency_that_is_down(stage: Stage) ->
     deploy(stage, chain(2))
     web, api = stage.task("web.1"), stage.task("api.1")
     stage.report(web, TaskState.FAILED)
-    while stage.step("orchestrator"):
-        pass
+    while not stack_update(stage).failed:
+        assert stage.step("orchestrator")
     stage.report(api, TaskState.FAILED)
-    stage.step("stacks")
     run_without(stage, "api")
     assert stack_update(stage).failed == "web"
     assert list_releases(stage) == [set(), set(), {"2"}]

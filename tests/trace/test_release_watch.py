@@ -31,13 +31,15 @@ from skep.domain.spec.service import (
     StackSpec,
     UpdatePolicy,
 )
-from skep.domain.stackhistory import with_outcomes
-from skep.domain.undo import default_rollback_target
 from skep.errors import Rejected
 from skep.manager.api.control.core.jobs import run_job
 from skep.manager.api.control.core.services import rollback_service
 from skep.manager.workloads.resources.core.checks import mark_removed
-from skep.manager.workloads.resources.core.stack_revisions import TEXT_LIMIT, revisions_of
+from skep.manager.workloads.resources.core.stack_revisions import (
+    TEXT_LIMIT,
+    list_stack_history,
+    revisions_of,
+)
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.trace.support import users
 from tests.trace.support.events import stage
@@ -50,6 +52,7 @@ from tests.trace.support.stacks import (
     deploy,
     exists,
     job,
+    rollback_target,
     run,
     service,
     shop,
@@ -69,7 +72,8 @@ def version(stage: Stage, name: str = "web") -> int:
 
 
 def history(stage: Stage) -> tuple[StackRevision, ...]:
-    return with_outcomes(revisions_of(stage.store.tables, stage.stack()))
+    tables, stack = stage.store.tables, stage.stack()
+    return list_stack_history(tables, stack, revisions_of(tables, stack))
 
 
 def outcomes(stage: Stage) -> str:
@@ -79,7 +83,7 @@ def outcomes(stage: Stage) -> str:
 def roll_back(stage: Stage, to: int | None = None) -> int | None:
     """Roll back like a client, and return the version of web, or None if there is no target."""
     undo_from = 0 if to else stage.stack().revision
-    to = to or default_rollback_target(history(stage))
+    to = to or rollback_target(stage)
     if to is None:
         return None
     spec = next(row.spec for row in history(stage) if row.number == to)
@@ -180,20 +184,26 @@ def test_watch_ends(stage: Stage, watch_ns: int | None) -> None:
     assert version(stage) == 2
 
 
-def test_next_release_ends_the_watch(stage: Stage) -> None:
-    release(stage, service("api"))
-    deploy(stage, service("web", 2), service("api", 2))
+@pytest.mark.parametrize("is_deploy", [False, True])
+def test_watch_drops_only_the_services_that_change_again(stage: Stage, is_deploy: bool) -> None:
+    for number in (1, 2):
+        deploy(stage, service("web", number), service("api", number))
+    if is_deploy:
+        deploy(stage, service("web", 2), service("api", 3))
+    else:
+        stage.update(service("api", 3))
+        run(stage)
     crash(stage)
-    assert (version(stage), version(stage, "api")) == (2, 2)
+    assert (version(stage), version(stage, "api")) == (1, 3)
 
 
 def test_service_update_ends_the_watch_but_a_restart_does_not(stage: Stage) -> None:
-    release(stage, service("api"))
+    release(stage)
     spec = stage.service("web").spec
     stage.update(replace(spec, task=replace(spec.task, force_update=1)))
     run(stage)
     assert stage.stack().active_watch is not None
-    stage.update(service("api", 2))
+    stage.update(service("web", 3))
     run(stage)
     assert stage.stack().active_watch is None
 
@@ -388,7 +398,7 @@ def test_service_with_storage_stays_on_its_new_version(
         deploy(stage, service("web", number), db(number))
     crash(stage, slot)
     assert (version(stage), version(stage, "db")) == (web_version, 2)
-    assert default_rollback_target(history(stage)) == 1
+    assert rollback_target(stage) == 1
 
 
 def test_release_that_pruned_a_network_is_paused_instead(stage: Stage) -> None:
@@ -444,7 +454,7 @@ def test_repeated_rollbacks_go_further_back(stage: Stage) -> None:
     for number in (1, 2, 3):
         deploy(stage, service("web", number))
     assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
-    assert outcomes(stage) == "superseded rolled_back rolled_back rolled_back current"
+    assert outcomes(stage) == "superseded rolled_back rolled_back superseded current"
     assert roll_back(stage, to=3) == 3
     assert outcomes(stage).endswith("superseded current")
 
@@ -468,11 +478,19 @@ def test_rollback_skips_abandoned_releases_after_another_deploy(stage: Stage) ->
     assert [roll_back(stage) for _ in range(3)] == [2, 1, None]
 
 
+def test_watch_restores_a_service_that_was_rolled_back_by_hand(stage: Stage) -> None:
+    release(stage)
+    stage.roll_back("web")
+    run(stage)
+    deploy(stage, service("web", 3))
+    crash(stage)
+    assert version(stage) == 1
+
+
 def test_rollback_skips_a_release_whose_service_was_rolled_back(stage: Stage) -> None:
     release(stage)
     request = RollbackServiceRequest(request_id="1", ref="web")
     stage.store.commit(lambda tx: rollback_service(tx, request))
     run(stage)
     deploy(stage, service("web", 3))
-    assert history(stage)[1].failure == "web was rolled back manually"
     assert roll_back(stage) == 1

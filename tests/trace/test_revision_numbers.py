@@ -17,7 +17,7 @@ from skep.explain.changelog import list_releases
 from skep.explain.releases import describe_outcome
 from skep.manager.api.control.core.lifecycle import restart_stack
 from skep.manager.api.control.core.services import update_service
-from skep.manager.workloads.resources.core import outcomes
+from skep.manager.workloads.resources.core import stack_revisions
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from tests.trace.support.canaries import MANUAL, abort, cluster, promote, wait, web
 from tests.trace.support.stacks import CRASHING, after, db, service, workers
@@ -42,8 +42,8 @@ def deployed(*specs: StackSpec, **options: bool) -> Stage:
 def history(stage: Stage) -> list[str]:
     """Return the history after the first revision, oldest first."""
     tables, row = stage.store.tables, stage.stack()
-    revisions = outcomes.list_stack_history(tables, row, revisions_of(tables, row))
-    releases = list_releases(revisions, outcomes.list_stack_service_history(tables, row))
+    revisions = stack_revisions.list_stack_history(tables, row, revisions_of(tables, row))
+    releases = list_releases(revisions, stack_revisions.list_stack_service_history(tables, row))
     return [f"{r.number} {describe_outcome(r.outcome)}: {r.changes}" for r in releases[-2::-1]]
 
 
@@ -62,7 +62,7 @@ def test_changes_outside_a_deploy_take_the_next_number() -> None:
     wait(stage)
     stage.deploy(stack(API, service("db", 1)))
     assert history(stage) == [
-        "2 failed: db: entrypoint",
+        "2 superseded: db: entrypoint",
         "3 superseded: api: entrypoint",
         "4 rolled back: api: restarted; db: restarted",
         "5 superseded: db: entrypoint, force (rollback to 1)",
@@ -140,14 +140,14 @@ def test_canary_stays_undecided_across_a_hotfix() -> None:
     assert history(stage) == ["2 superseded: web: entrypoint", "3 current: api: entrypoint"]
 
 
-def test_version_is_not_rolled_back_with_a_later_setting() -> None:
+def test_share_of_a_canary_is_not_a_release_to_undo() -> None:
     specs = [stack(web(1)), stack(web(2)), stack(web(2, replace(MANUAL, share=50)))]
     stage = deployed(*specs)
     promote(stage)
     wait(stage)
     stage.deploy(specs[1], rollback=True, undo_from=3)
     wait(stage)
-    assert history(stage)[0] == "2 superseded: web: entrypoint"
+    assert history(stage)[0] == "2 rolled back: web: entrypoint"
 
 
 def test_rollout_that_was_overtaken_was_replaced() -> None:

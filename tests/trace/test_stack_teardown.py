@@ -12,17 +12,16 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.service import StackSpec
-from skep.domain.undo import undo_latest
 from skep.errors import CallError
 from skep.explain.stacks import suggest_rollback
 from skep.manager.api.control.core.lifecycle import start_stack, take_down_stack
 from skep.manager.controllers.notifications.core.workloads import Workloads
-from skep.manager.workloads.resources.core.outcomes import list_stack_history
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.stack_revisions import list_stack_history, revisions_of
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     count_running,
+    deploy,
     deploy_shop,
     end_migration,
     exists,
@@ -30,7 +29,10 @@ from tests.trace.support.stacks import (
     ordered_shop,
     pass_time,
     request,
+    roll_back,
+    run,
     service,
+    specified,
     stack_update,
 )
 from tests.trace.support.stage import Stage
@@ -55,9 +57,7 @@ def up(stage: Stage, spec: StackSpec, **options: object) -> None:
 
 
 def undo(stage: Stage) -> None:
-    plan = undo_latest(revisions_of(stage.store.tables, stage.stack()))
-    assert plan is not None
-    up(stage, plan.base.spec, rollback=True, prune=True, undo_from=stage.stack().revision)
+    up(stage, stage.stack().spec, rollback=True, prune=True, undo_from=stage.stack().revision)
 
 
 def status(stage: Stage) -> StackView:
@@ -132,7 +132,7 @@ def test_a_failed_deploy_does_not_return_to_what_was_taken_down(stage: Stage) ->
         stage.fail(stage.tasks("migrate")[-1].name)
         pass_time(stage)
         assert (status(stage).verdict, stage.stack().revision) == (StackVerdict.FAILED, release)
-        assert suggest_rollback(stage.stack()) == (1, "start revision 1, which was taken down")
+        assert suggest_rollback(status(stage)) == (1, "start revision 1, which was taken down")
     undo(stage)
     assert (release_of(stage, "web"), release_of(stage, "db")) == ("1", "1")
     assert stage.stack().fallback_revision == stage.stack().revision
@@ -210,3 +210,13 @@ def test_the_stack_can_be_removed_later(stage: Stage, is_finished: bool) -> None
     stage.remove_stack()
     stage.run()
     assert (stage.store.tables.named(Stack, "shop"), exists(stage, "db")) == (None, False)
+
+
+def test_rollback_of_a_stack_that_is_down_undoes_only_the_last_update(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, service("web", version))
+    stage.update(service("web", 3))
+    run(stage)
+    down(stage)
+    roll_back(stage)
+    assert specified(stage) == {"web": 2}

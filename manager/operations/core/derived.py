@@ -5,6 +5,7 @@ They are properties of a node or a service, have no claims, and are not stored a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from skep.domain.base import replace
@@ -17,13 +18,15 @@ from skep.domain.rows.operations import (
     OperationWait,
     WaitReason,
 )
+from skep.domain.rows.releases import list_active
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.tasktext import Text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.resources.core.drains import find_drain_wait
+from skep.manager.workloads.stacks.core.releases.records import read_report
 
 _DRAIN, _STACK, _SERVICE = "drain-", "release-stack-", "release-service-"
 _PHASES = {
@@ -39,9 +42,11 @@ def list_derived(view: View) -> Iterator[Operation]:
         if node.availability is Availability.DRAIN and node.reboot is None:
             drain = _describe_drain(view, node)
             yield from () if drain.is_finished else (drain,)
-    stacks = [row for row in view.all(Stack) if row.update and row.update.state.is_active]
-    yield from (_describe_stack(view, stack) for stack in stacks)
-    covered = {change.name for row in stacks if row.update for change in row.update.services}
+    covered = set[str]()
+    for stack in view.all(Stack):
+        for update in list_active(view.releases_of(stack.id)):
+            covered.update(change.name for change in update.services)
+            yield _describe_stack(view, stack, update)
     for service in view.all(Service):
         if service.update and service.update.state.is_active and service.name not in covered:
             yield _describe_service(view, service)
@@ -59,8 +64,9 @@ def find_derived(view: View, ref: str) -> Operation | None:
     service = (
         view.named(Service, name.removeprefix(_SERVICE)) if name.startswith(_SERVICE) else None
     )
-    if stack is not None and stack.update is not None:
-        latest, update = _describe_stack(view, stack), (stack.update.revision, stack.update.state)
+    requested = int(number) if re.fullmatch("[0-9]{1,18}", number) else 0
+    if stack is not None and (status := read_report(view, stack, requested).stack.update):
+        latest, update = _describe_stack(view, stack, status), (stack.revision, status.state)
     elif service is not None and service.update is not None:
         latest = _describe_service(view, service)
         update = service.update.revision, service.update.state
@@ -99,9 +105,7 @@ def _describe_drain(view: View, node: Node) -> Operation:
     return replace(drain, phase=phase, waiting_for=wait)
 
 
-def _describe_stack(view: View, stack: Stack) -> Operation:
-    update = stack.update
-    assert update is not None, stack.id
+def _describe_stack(view: View, stack: Stack, update: StackUpdate) -> Operation:
     services = filter(None, (view.named(Service, change.name) for change in update.services))
     release = Operation(
         id=f"{_STACK}{stack.name}.{update.revision}",

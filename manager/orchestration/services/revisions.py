@@ -5,7 +5,7 @@ These rules determine which changes make running tasks outdated, and when an upd
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_collide
@@ -14,11 +14,11 @@ from skep.domain.exposure import address_of
 from skep.domain.ingress import is_router, ports_of
 from skep.domain.principal import Principal
 from skep.domain.releases import release_identity
-from skep.domain.revisions import is_same_definition, is_same_release
+from skep.domain.revisions import by_name, is_same_definition, is_same_release
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.rows.updates import RevisionOutcome, UpdateState, UpdateStatus
 from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import (
     Port,
@@ -34,13 +34,11 @@ from skep.domain.updates import find_obstacle, resolve_policy
 from skep.manager.database.store.core.authors import author_of, caller_principal, identify_user
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import canary_status, failed_images, released, shipments
-from skep.manager.orchestration.services.group_rules import find_restore_problem
-from skep.manager.orchestration.services.group_updates import (
+from skep.manager.orchestration.services import canary, failed_images, shipments
+from skep.manager.orchestration.services.group_rules import (
     find_dependent_obstacle,
     list_failing_dependents,
 )
-from skep.manager.orchestration.services.numbering import evaluate_ending, next_service_number
 from skep.manager.orchestration.services.previews import pause_new_schedule
 from skep.manager.orchestration.services.runs import with_new_spec
 from skep.manager.orchestration.services.scaling import (
@@ -51,8 +49,8 @@ from skep.manager.orchestration.services.scaling import (
 )
 from skep.manager.orchestration.services.stopped import as_started
 
-RollbackGuard = Callable[[View, Service, Revision], str]
-"""Returns why the leader may not restore a revision of a service, or "" if it may."""
+REVISION_HISTORY_LIMIT = 10
+"""The number of revisions that each stack and each service retains, unless it needs more."""
 
 
 def create(tx: Transaction, service: Service, release: int = 0) -> Service:
@@ -67,32 +65,30 @@ def create(tx: Transaction, service: Service, release: int = 0) -> Service:
     return service
 
 
-def change(  # noqa: PLR0913 - independent options
+def change(
     tx: Transaction,
     service: Service,
     spec: ServiceSpec,
     *,
-    start_run: bool = True,
     is_rollback: bool = False,
     release: int = 0,
 ) -> Service:
     """Apply a new spec to a service and return the updated service.
 
     An identical spec changes nothing, except that it resumes a paused update and starts a stopped
-    service. A job starts a run with the new spec unless `start_run` is false, as it is during a
-    rollback. A spec that differs only in its replica count scales the service, without a revision.
-    With `is_rollback`, the spec is not released as a canary. `release` is the number of the stack
-    revision that the change applies, if any; see `numbering`.
+    service. A spec that differs only in its replica count scales the service, without a revision.
+    With `is_rollback`, a job starts no run, and the spec is not released as a canary. `release` is
+    the number of the stack revision that the change applies, if any; see `next_service_number`.
     """
     status = service.update
     if spec == service.spec:
-        if service.is_stopped and (start_run or (status is not None and status.state.is_paused)):
+        if service.is_stopped and (not is_rollback or (status and status.state.is_paused)):
             service = as_started(service, tx.now_ns)
             tx.update(service)
         if status is None or not status.state.is_paused:
             return service
-        resumed = replace(service, update=_new_update_status(tx, service))
-        resumed = canary_status.after_change(tx, service, resumed, is_rollback=is_rollback)
+        resumed = replace(service, update=_new_update_status(tx, service, service))
+        resumed = canary.after_change(tx, service, resumed, is_rollback=is_rollback)
         tx.update(resumed)
         return resumed
     is_scaling = is_same_release(service.spec, spec)
@@ -100,13 +96,19 @@ def change(  # noqa: PLR0913 - independent options
         changed = scale(tx, _as_scaled_by_user(service, tx.now_ns), spec.replicas)
     else:
         changed = _with_spec(tx, service, spec, release)
-        changed = released.without_undone(tx, service, changed, release)
+        if is_rollback and changed.previous_revision == service.revision:
+            # The service's own rollback must not restore what its stack has undone.
+            changed = replace(changed, previous_revision=None)
         if not is_rollback and _retries_canary(tx, service, changed):
             changed = replace(changed, task_revision=changed.revision)
-        changed = replace(changed, update=_status_after(tx, service, changed))
-        changed = canary_status.after_change(tx, service, changed, is_rollback=is_rollback)
+        status = _status_after(tx, service, changed)
+        if status and is_rollback and changed.task_revision != service.task_revision:
+            # A restored spec counts as released at once, so a fix that fails returns to it.
+            status = replace(status, base_revision=changed.revision)
+        changed = replace(changed, update=status)
+        changed = canary.after_change(tx, service, changed, is_rollback=is_rollback)
     tasks = tx.tasks_of_service(service.id)
-    changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=start_run)
+    changed = with_new_spec(service, changed, tx.now_ns, tasks, start_run=not is_rollback)
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     if not is_scaling:
@@ -229,8 +231,6 @@ def roll_back(  # noqa: PLR0913 - independent options
     reason: Text,
     *,
     automatic: bool,
-    start_run: bool = True,
-    since: Revision | None = None,
     release: int = 0,
 ) -> Service:
     """Restore the spec of an earlier revision, using the current spec's rollback policy.
@@ -240,24 +240,15 @@ def roll_back(  # noqa: PLR0913 - independent options
         service: The service to roll back.
         to: The revision to restore.
         reason: Message for the update status.
-        automatic: Whether a failure triggered the rollback. An automatic rollback preserves changes
-            to replicas and stop policy, and a later manual rollback does not return to the failed
-            spec. A manual rollback keeps the replica count; see `with_count_of`.
-        start_run: Whether a job starts a run with the restored spec. An automatic rollback never
-            starts one, because an old migration must not run just because something else failed.
-        since: First revision of the update, against which preserved changes are determined.
-            Defaults to the first revision of the current tasks.
+        automatic: Whether a failure triggered the rollback. A later manual rollback then does not
+            return to the failed spec. Only a manual rollback keeps the replica count and runs a
+            job, because an old migration must not run just because something else failed.
         release: The number of the stack revision that the rollback is part of, if any.
 
     Returns:
         The updated service.
     """
-    since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
-    spec = (
-        _with_changes(tx, since, service, to)
-        if automatic
-        else with_count_of(tx, to.spec, service.spec)
-    )
+    spec = to.spec if automatic else with_count_of(tx, to.spec, service.spec)
     stack, failure = stack_name(tx, service), f"service {service.name} was rolled back"
     failed_images.mark_failed(tx, stack, (service.spec,), (spec,), failure)
     failed_images.clear_failed(tx, stack, () if automatic else (spec,))
@@ -285,74 +276,31 @@ def roll_back(  # noqa: PLR0913 - independent options
         rolled_back = replace(
             rolled_back, is_stopped=True, queued_at_ns=service.queued_at_ns, update=status
         )
-    rolled_back = canary_status.after_rollback(tx, service, rolled_back)
-    tasks, start_run = tx.tasks_of_service(service.id), start_run and not automatic
-    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=start_run)
+    rolled_back = canary.after_rollback(tx, service, rolled_back)
+    tasks = tx.tasks_of_service(service.id)
+    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=not automatic)
     tx.update(rolled_back)
-    # A stack may undo an earlier deploy's settings, while the service keeps its current release.
-    is_kept = to.number == service.revision
-    what = "of an earlier change" if is_kept else f"to {to.number}"
-    note = f"{'automatic ' if automatic else ''}rollback {what}"
-    _add_revision(tx, service, rolled_back, note, to, is_rollback=not is_kept)
+    note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
+    _add_revision(tx, service, rolled_back, note, to, is_rollback=True)
     return rolled_back
 
 
-def _with_changes(
-    tx: Transaction, initial: Revision | None, service: Service, to: Revision
-) -> ServiceSpec:
-    """Return the spec of `to` with the scaling and stop policy changes made since `initial`."""
-    spec = to.spec if to.spec.autoscale is None else with_count_of(tx, to.spec, service.spec)
-    if initial is None:
-        return spec
-    is_scaled = service.scaled_revision >= max(initial.number, to.number + 1)
-    if is_scaled or initial.spec.replicas != service.spec.replicas:
-        spec = with_count_of(tx, spec, service.spec)
-    if _with_stop_policy_of(initial.spec, service.spec) != initial.spec:
-        spec = _with_stop_policy_of(spec, service.spec)
-    return spec
+def find_conflict(tx: Transaction, spec: ServiceSpec, leaving: Iterable[str] = ()) -> str:
+    """Return why a stored spec can no longer be applied, or "" if it can.
 
-
-def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
-    """Return whether a retained revision of a service has this spec.
-
-    The fields that a rollback carries over are ignored: replicas, forced restarts and the stop
-    policy.
+    The ports of the `leaving` services count as free.
     """
-
-    def matches(old: ServiceSpec) -> bool:
-        task = replace(old.task, force_update=spec.task.force_update)
-        return _with_stop_policy_of(replace(old, replicas=spec.replicas, task=task), spec) == spec
-
-    return matches(service.spec) or any(matches(row.spec) for row in view.revisions_of(service.id))
+    conflicts = list_port_conflicts(spec, find_publishers(tx, (spec,), leaving))
+    return next((message for _, message in conflicts), "") or find_missing(tx, spec)
 
 
-def rollback_target(tx: Transaction, service: Service) -> Revision | None:
-    """Return the target revision of an automatic rollback.
-
-    Return None if that revision is no longer stored or has the same tasks as the current spec.
-    """
-    row = released.find_base(tx, service)
-    is_same = row is None or release_identity(row.spec) == release_identity(service.spec)
-    return None if is_same else row
-
-
-def find_rollback_blocker(tx: Transaction, spec: ServiceSpec) -> str:
-    """Return why an earlier spec cannot be restored, or "" if it can."""
-    conflict = published_port_conflict(tx, spec) or missing_network(tx, spec)
-    return conflict[1] if conflict else missing_file(tx, spec) or find_restore_problem(tx, spec)
-
-
-def published_port_conflict(
-    tx: Transaction, spec: ServiceSpec, exclude: Iterable[str] = ()
-) -> tuple[int, str] | None:
-    """Find the first port in a spec that another service already publishes.
-
-    Services named in `exclude` are ignored.
-
-    Returns:
-        The index of the port and an error message, or None if there is no conflict.
-    """
-    return next(list_port_conflicts(spec, find_publishers(tx, (spec,), exclude)), None)
+def find_missing(view: View, spec: ServiceSpec) -> str:
+    """Describe a network, config or secret of a spec that has been removed, or return ""."""
+    for use in spec.task.networks:
+        network = view.named(Network, use.network)
+        if network is None or network.is_removing:
+            return f"network {use.network!r} {'is being removed' if network else 'not found'}"
+    return missing_file(view, spec)
 
 
 Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
@@ -412,17 +360,6 @@ def list_port_conflicts(spec: ServiceSpec, taken: Publishers) -> Iterator[tuple[
                 name = f"{port.published}/{port.protocol.value}"
                 yield index, f"port {name} is already published by service {owner!r}"
                 break
-
-
-def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:
-    """Return the index of the spec's first unusable network and an error message, or None."""
-    for index, use in enumerate(spec.task.networks):
-        network = view.named(Network, use.network)
-        if network is None:
-            return index, f"network {use.network!r} not found"
-        if network.is_removing:
-            return index, f"network {use.network!r} is being removed"
-    return None
 
 
 def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bool]]:
@@ -528,20 +465,16 @@ def _retries_canary(view: View, old: Service, new: Service) -> bool:
 def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus | None:
     """Return the update status for a service with a new spec."""
     status = old.update
-    if new.task_revision != old.task_revision:
-        return _new_update_status(tx, new, before=old)
-    if status is None or not (status.state.is_on_trial or status.state.is_paused):
+    is_resumed = status and status.state.is_paused and not _is_operational(old.spec, new.spec)
+    if is_resumed or new.task_revision != old.task_revision:
+        return _new_update_status(tx, old, new)
+    if status is None or not status.state.is_on_trial:
         return status
-    if status.state.is_paused and not _is_operational(old.spec, new.spec):
-        return _new_update_status(tx, new, before=old)
-    if status.state.is_on_trial:
-        # The tasks are the same, though there may be more of them, so the update in progress
-        # continues.
-        status = replace(status, revision=new.revision)
-        if new.spec.update == old.spec.update:
-            return status
-        return _with_resolved_policy(tx, new, replace(status, policy=new.spec.update), new.spec)
-    return status
+    # The tasks are the same, though there may be more of them, so the update in progress continues.
+    status = replace(status, revision=new.revision)
+    if new.spec.update == old.spec.update:
+        return status
+    return _with_resolved_policy(tx, new, replace(status, policy=new.spec.update), new.spec)
 
 
 def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -556,14 +489,12 @@ def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
     return replace(old, task=same, replicas=new.replicas) == new
 
 
-def _new_update_status(
-    tx: Transaction, service: Service, before: Service | None = None
-) -> UpdateStatus:
+def _new_update_status(tx: Transaction, old: Service, service: Service) -> UpdateStatus:
     """Build the status of a new update, which rolls back to the last fully released revision."""
     new_status = UpdateStatus(
         state=UpdateState.UPDATING,
         revision=service.revision,
-        base_revision=(before or service).released_revision,
+        base_revision=old.released_revision,
         policy=service.spec.update,
         started_at_ns=tx.now_ns,
         message="update in progress",
@@ -606,9 +537,10 @@ def _add_revision(  # noqa: PLR0913 - the fields of the row
     is_rollback: bool = False,
 ) -> None:
     if old is not None:
-        is_restored = is_rollback or restored is not None
-        shipments.ship_changes(tx, old, service.spec, is_rollback=is_restored)
+        shipments.ship_changes(tx, old, service.spec, is_rollback=is_rollback)
     principal = derive_principal(tx, service, service.spec)
+    if restored is not None:
+        principal = principal.limited_by(restored.principal)
     spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
     tx.create(
         Revision(
@@ -618,7 +550,7 @@ def _add_revision(  # noqa: PLR0913 - the fields of the row
             predecessor=0 if old is None else old.revision,
             predecessor_outcome=None
             if old is None
-            else evaluate_ending(old, service, is_rollback=is_rollback),
+            else _evaluate_ending(old, service, is_rollback=is_rollback),
             spec=service.spec,
             task_revision=service.task_revision,
             note=note,
@@ -637,14 +569,8 @@ def _find_spec_author(tx: Transaction, service: Service, principal: Principal) -
     stack = tx.get(Stack, service.stack_id or "")
     current = stack and tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
     # The service's history may be gone, and then only the stack's remembers its deployers.
-    is_restored = (
-        current
-        and current.restores
-        and any(
-            spec.name == service.name and is_same_definition(spec, service.spec)
-            for spec in current.spec.services
-        )
-    )
+    restored = by_name(current.spec.services if current and current.restores else ())
+    is_restored = (spec := restored.get(service.name)) and is_same_definition(spec, service.spec)
     return principal if is_restored else identify_user(tx, caller_principal(tx.caller))
 
 
@@ -675,9 +601,6 @@ def limit_by_stack_revision(
     principal: Principal, revision: StackRevision, spec: ServiceSpec
 ) -> Principal:
     """Limit a principal by the deployer who wrote a service with the same name and mounts."""
-    for old in revision.released:
-        if old.name == spec.name and old.spec and old.spec.task.run.mounts == spec.task.run.mounts:
-            principal = principal.limited_by(old.principal)
     entry = next((entry for entry in revision.principals if entry.service == spec.name), None)
     if entry is not None and any(
         old.name == spec.name and old.task.run.mounts == spec.task.run.mounts
@@ -685,3 +608,57 @@ def limit_by_stack_revision(
     ):
         return principal.limited_by(entry.principal)
     return principal
+
+
+def next_stack_number(view: View, stack: Stack) -> int:
+    """Return the first number that neither a stack nor any of its services has used."""
+    used = (service.revision for service in view.all(Service) if service.stack_id == stack.id)
+    return max(stack.revision, stack.retired_revision, *used) + 1
+
+
+def next_service_number(view: View, service: Service, current: int, release: int) -> int:
+    """Return the number of a service's next revision.
+
+    A stack and its services share one sequence of numbers. A change that applies a stack revision
+    has that revision's number, however late it is applied. Any other change, such as `service
+    update`, takes the next number of the sequence. A number therefore means the same release
+    everywhere, and neither a stack's nor a service's numbers are consecutive.
+
+    Args:
+        view: The cluster state.
+        service: The service.
+        current: The service's revision, or 0 if it is being created.
+        release: The number of the stack revision that the change applies, or 0. A service's numbers
+            only increase, so it does not apply if the service has been changed since.
+    """
+    if release > current:
+        return release
+    stack = view.get(Stack, service.stack_id or "")
+    return current + 1 if stack is None else next_stack_number(view, stack)
+
+
+def retire_numbers(tx: Transaction, service: Service) -> None:
+    """Prevent the reuse of the numbers of a service that is being deleted."""
+    stack = tx.get(Stack, service.stack_id or "")
+    if stack is not None and service.revision > max(stack.revision, stack.retired_revision):
+        tx.update(replace(stack, retired_revision=service.revision))
+
+
+def _evaluate_ending(old: Service, new: Service, *, is_rollback: bool) -> RevisionOutcome | None:
+    """Return how a service's next revision ends its current one, or None if its rollout goes on."""
+    update, canary = old.update, old.canary
+    has_same_tasks = new.task_revision == old.task_revision
+    if canary is not None and canary.phase.keeps_stable and not has_same_tasks:
+        if is_rollback:
+            return RevisionOutcome.ABORTED
+        if canary.phase.is_undecided:
+            return RevisionOutcome.NEVER_PROMOTED
+        return RevisionOutcome.SUPERSEDED
+    is_finished = update is None or not (update.state.is_active or update.state.is_paused)
+    if has_same_tasks and not is_finished:
+        return None
+    if is_rollback:
+        return RevisionOutcome.ROLLED_BACK
+    if update is None or is_finished:
+        return RevisionOutcome.SUPERSEDED
+    return RevisionOutcome.FAILED if update.state.is_paused else RevisionOutcome.REPLACED

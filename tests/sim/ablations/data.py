@@ -24,7 +24,7 @@ from skep.manager.orchestration.scheduler.core import volumes
 from skep.manager.orchestration.volumes import copies, writers
 from skep.manager.workloads.mounts.core import plan
 from skep.manager.workloads.nodes.core import nodes
-from skep.manager.workloads.stacks.core.handover import checks
+from skep.manager.workloads.stacks.core.handover import plan as handover_plan
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.worker.core import agent, start_blockers
 from skep.worker.storage.core import copies as copy_rules
@@ -49,6 +49,11 @@ def _during_replacement(way: str, violation: str, remove: Removal) -> Ablation:
 def _after_event(event: str, state: State, violation: str, remove: Removal) -> Ablation:
     scenario = partial(survive_event, event=event, state=state)
     return Ablation(remove, scenario, range(3), (violation,))
+
+
+def _start_abandoned_heirs(patch: pytest.MonkeyPatch) -> None:
+    _stub(renames, "remove_abandoned_heirs", None)(patch)
+    patch.setattr(writers, "_find_own_target", lambda _view, service, _targets: service.spec)
 
 
 def _ignore_read_paths(patch: pytest.MonkeyPatch) -> None:
@@ -159,10 +164,10 @@ DATA = {
     "a second rename is rejected": _during_replacement(
         "second rename during the first",
         "a second rename was accepted",
-        _stub(checks, "reject_chains", None),
+        _stub(handover_plan, "reject_chains", None),
     ),
     "the successor of an undone rename does not start": _during_replacement(
-        "undone rename", SECOND_WRITER, _stub(renames, "remove_abandoned_heirs", None)
+        "undone rename", SECOND_WRITER, _start_abandoned_heirs
     ),
     "a new service waits for a removed writer": _during_replacement(
         "creation after a removal", SECOND_WRITER, _stub(writers, "_is_changing", False)

@@ -33,7 +33,8 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.liveness import mark_fenced_tasks
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.releases import opening
+from skep.manager.workloads.stacks.core.releases.records import read_report
 from skep.stackfile import StackFileError
 from tests.order.plays import NAME, read_files
 from tests.trace.support.engines import Engines
@@ -94,7 +95,7 @@ class _Caller:
             response = stacks.deploy_stack(tx, request, self.ids.new_id)
             stack = tx.get(Stack, response.stack.id)
             assert stack is not None, response
-            return replace(response, stack=stack_updates.hold_back(tx, stack))
+            return replace(response, stack=opening.hold_back(tx, stack))
 
         return self._store.commit(write)
 
@@ -116,7 +117,7 @@ class _Caller:
         stacks = tables.all(Stack) if request.include_stacks else ()
         groups = stackstatus.group_by_stack(views)
         stack_views = tuple(
-            stackstatus.evaluate(stack, groups.get(stack.id, ()))
+            read_report(tables, stack, request.revision).evaluate(groups.get(stack.id, ()))
             for stack in stacks
             if request.stack in (None, stack.id, stack.name)
         )

@@ -7,7 +7,7 @@ lines of text.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -60,16 +60,17 @@ from skep.manager.controllers.instances.actor import InstanceTracker
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.reconciler.loop import Reconciler, key_queue
 from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.snapshot import Loader
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.allocator.actor import Allocator
 from skep.manager.orchestration.dispatcher.core.statuses import store_reports
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.orchestration.scheduler.actor import Scheduler
-from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.nodes.core import nodes
 from skep.manager.workloads.resources.core import networks
-from skep.manager.workloads.stacks.core import stack_updates
+from skep.manager.workloads.stacks.core.releases import opening
+from skep.manager.workloads.stacks.core.releases.progress import handle_failure
 from skep.manager.workloads.stacks.preview_reaper import PreviewReaper
 from skep.manager.workloads.stacks.updater import StackUpdater
 from skep.runtime.actor import Mailbox
@@ -96,7 +97,7 @@ async def _delete_files(volume: Volume) -> None:
 
 ACTORS: dict[str, tuple[Callable[..., Reconciler], Writer]] = {
     "orchestrator": (
-        partial(Orchestrator, rollback_guard=find_rollback_denial),
+        partial(Orchestrator, on_failure=handle_failure),
         Writer.ORCHESTRATOR,
     ),
     "allocator": (Allocator, Writer.ALLOCATOR),
@@ -185,6 +186,18 @@ class Stage:
         for name in ACTORS:
             self.restart(name)
 
+    def load(self, chunks: Iterable[bytes]) -> None:
+        """Continue from the snapshot of a stage that had another seed, under a new leader."""
+        loader = Loader()
+        for chunk in chunks:
+            loader.add(chunk)
+        self.store.database = loader.finish(0)
+        self.clock.wall_offset_s += (self.store.database.wall_ns - self.clock.wall()) / SECOND_NS
+        self.workers = {node.id: Worker() for node in self.store.tables.all(Node)}
+        for task in self.store.tables.all(Task):
+            self._record_task(WatchAction.CREATE, task, None)
+        self.lead()
+
     def restart(self, name: str) -> None:
         """Replace a reconciler as if it had crashed. The new one keeps the mailbox."""
         if name in self.actors:
@@ -256,8 +269,8 @@ class Stage:
 
         def write(tx: Transaction) -> Stack:
             stack = stacks.deploy_stack(tx, request, new_id).stack
-            is_ordered = stack_updates.is_ordered(tx, request)
-            return stack_updates.hold_back(tx, stack) if is_ordered else stack
+            is_ordered = opening.is_ordered(tx, request)
+            return opening.hold_back(tx, stack) if is_ordered else stack
 
         return self.store.commit(write)
 

@@ -10,6 +10,7 @@ from skep.domain.options.option import with_value
 from skep.domain.releases import step_jobs
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Phase
+from skep.domain.rows.releases import ReleaseKind, list_active
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -17,15 +18,16 @@ from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
-from skep.manager.orchestration.services.group_rules import list_partners
-from skep.manager.orchestration.services.groups import group_of
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.group_rules import group_of, list_partners
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.orchestration.services.runs import mark_runs_replaced
 from skep.manager.orchestration.services.stopped import as_started, as_stopped, start_owners
 from skep.manager.orchestration.volumes.copies import is_waiting_for_data
 from skep.manager.workloads.resources.core.find import SHOWN_CHARACTERS, find
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core import teardown
+from skep.manager.workloads.stacks.core import removal
+from skep.manager.workloads.stacks.core.docker_stacks import with_completion
+from skep.manager.workloads.stacks.core.releases import records
 
 
 def stop_stack(tx: Transaction, request: StackServicesRequest) -> StackServicesResponse:
@@ -84,9 +86,13 @@ def _pause_blocked_updates(tx: Transaction, stack: Stack, services: list[Service
     else:
         return
     paused = {"reason": reason, "message": f"paused because {reason}", "finished_at_ns": tx.now_ns}
-    rows: list[Stack | Service] = [stack, *services]
-    for row in rows:
-        if isinstance(row, Service) and row.is_awaiting_promotion:
+    for release in records.list_open(tx, stack.id):
+        if release.status.state.is_active and release.kind is not ReleaseKind.UPDATE:
+            records.pause(
+                tx, records.with_status(release, reason=reason), f"paused because {reason}"
+            )
+    for row in services:
+        if row.is_awaiting_promotion:
             raise _awaiting_promotion_error(row.name)
         if row.update is not None and row.update.state.is_active:
             is_rollback = row.update.state.is_rollback
@@ -186,12 +192,12 @@ def take_down_stack(tx: Transaction, request: StackServicesRequest) -> StackServ
     named = {_resolve_name(stack, name, specs) for name in request.services}
     named |= {row.name for row in _with_dependents(tx, [row for row in live if row.name in named])}
     names = {*named, *(job.name for name in named for job in step_jobs(specs[name]))}
-    teardown.check_not_updating(stack, names)
+    removal.check_not_updating(tx, stack, names)
     services = [row for row in live if row.name in names or not named]
-    teardown.check_no_exclusive_run(tx, services)
-    is_updating = stack.update is not None and stack.update.state.is_active
+    removal.check_no_exclusive_run(tx, services)
+    is_updating = bool(list_active(tx.releases_of(stack.id)))
     is_all = not named or (len(services) == len(live) and not is_updating)
-    teardown.take_down(tx, stack, services, is_all=is_all)
+    removal.take_down(tx, with_completion(tx, stack) if is_all else stack, services, is_all=is_all)
     changed = tuple(row.name for row in services)
     return StackServicesResponse(changed=changed, unchanged=tuple(sorted(named - {*changed})))
 
@@ -251,8 +257,8 @@ def _select(
     stack = _find_stack(tx, request)
     if stack.is_down:
         raise failed_precondition(f"stack {stack.name!r} is down; to deploy it, run 'skep up'")
-    if stack.update is not None and stack.update.state.is_active and not allow_update:
-        for name in stack.update.awaiting_promotion:
+    for update in () if allow_update else list_active(tx.releases_of(stack.id)):
+        for name in update.awaiting_promotion:
             raise _awaiting_promotion_error(name)
         if not _find_service_without_data(tx, stack):
             raise failed_precondition(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from contextlib import nullcontext
 from functools import partial
 
@@ -21,13 +21,12 @@ from skep.domain.releases import (
     with_preserved_fields,
     with_releases_of,
 )
-from skep.domain.revisions import is_same_release
+from skep.domain.revisions import by_name, is_same_release
 from skep.domain.rows.auto_updates import is_image_update
 from skep.domain.rows.handovers import PlannedHandover
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain.stacks import describe_kept
 from skep.manager.api.control.core import auto_updates
@@ -41,7 +40,7 @@ from skep.manager.api.control.core.services import (
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import failed_images
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.orchestration.services.stopped import start_owners
@@ -65,25 +64,23 @@ from skep.manager.workloads.resources.core.networks import (
     deploy_networks,
 )
 from skep.manager.workloads.resources.core.stack_revisions import (
-    Lineage,
     add_revision,
     check_git_commit,
-    list_pending,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
-from skep.manager.workloads.stacks.core import (
-    docker_stacks,
-    partial_deploy,
-    partial_rollback,
-    previews,
-    provenance,
-    removal,
-    stack_updates,
-)
-from skep.manager.workloads.stacks.core.deploy_scope import DeployScope, find_scope
-from skep.manager.workloads.stacks.core.handover.checks import reject_deadlocks
-from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
+from skep.manager.workloads.stacks.core import docker_stacks, previews, removal
+from skep.manager.workloads.stacks.core.handover.plan import plan_deploy, reject_deadlocks
 from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
+from skep.manager.workloads.stacks.core.releases.deploy_scope import (
+    DeployScope,
+    find_scope,
+    renumber,
+)
+from skep.manager.workloads.stacks.core.releases.downgrades import reject_downgrades
+from skep.manager.workloads.stacks.core.releases.opening import DeployOpening
+from skep.manager.workloads.stacks.core.releases.records import list_services
+
+_Specs = Mapping[str, ServiceSpec | None]
 
 
 def deploy_stack(
@@ -107,8 +104,8 @@ def deploy_stack(
     """
     request = auto_updates.complete_request(tx, request)
     scope = find_scope(tx, request)
-    renumber = partial(partial_deploy.renumber, whole=scope.spec, part=request.spec)
-    with rejections.rewriting(tx, renumber) if request.partial else nullcontext():
+    relabel = partial(renumber, whole=scope.spec, part=request.spec)
+    with rejections.rewriting(tx, relabel) if request.partial else nullcontext():
         request = replace(request, spec=scope.spec)
         check_stack(request.spec)
         check_git_commit(request.git_commit)
@@ -146,18 +143,19 @@ class _Deploy:
         self._old = old = docker_stacks.adopt_stack(tx, request.spec.name, new_id)
         previews.check(tx, old, request)
         if request.reject_downgrade:
-            partial_rollback.reject_downgrades(tx, old, request.spec, scope.written)
+            reject_downgrades(tx, old, request.spec, scope.written)
         spec = _complete_spec(tx, request, scope)
         self._request = replace(request, spec=spec)
         self._specs = {f"spec.services[{index}]": item for index, item in enumerate(spec.services)}
         self._written = {at: s for at, s in self._specs.items() if scope.is_written(s.name)}
-        self._applied = {item.name for item in self._written.values()}
-        self._orphans = sorted(service.name for service in _find_orphans(tx, spec))
-        self._pending = provenance.read_pending(tx, old)
-        self._pruned = scope.list_pruned(self._orphans, self._pending, prune=request.prune)
-        steps = () if request.prune else _list_steps(old, self._orphans)
+        existing = {row.name for row in (list_services(tx, old.id) if old else ())}
+        self._orphans = sorted(existing - {item.name for item in spec.services})
+        self._opening = DeployOpening(tx, old, self._request, scope)
+        self._pruned = scope.list_pruned(self._orphans, self._opening.pruning, prune=request.prune)
+        # A step's job is removed once its service no longer declares it, even without pruning.
+        parents = () if old is None or request.prune else old.spec.services
+        steps = {job.name for item in parents for job in step_jobs(item)} & {*self._orphans}
         self._removed = tuple(sorted({*self._pruned, *steps}))
-        self._lineage = provenance.find_lineage(tx, old, self._pending, spec, self._applied)
 
     def check(self) -> tuple[str, ...]:
         """Check the specs against the cluster, and return the warnings about their backups."""
@@ -217,15 +215,15 @@ class _Deploy:
 
     def _revise(self, old: Stack) -> Stack:
         tx, request, scope = self._tx, self._request, self._scope
-        removed = tuple(name for name in self._removed if not self._pending.is_pruning(name))
+        removed = tuple(name for name in self._removed if name not in self._opening.pruning)
         if (
             _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec)
-            and set(removed) <= set(list_pending(tx, old))
+            and not (removed or scope.undone)
             and not _has_diverged(tx, old, self._written.values(), is_rollback=request.rollback)
         ):
             return old
         old, restored = docker_stacks.with_completion(tx, old), scope.restored
-        stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old), watch=None)
+        stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old))
         tx.update(stack)
         add_revision(
             tx,
@@ -235,7 +233,7 @@ class _Deploy:
             restored=restored,
             request=request,
             removed=removed,
-            lineage=Lineage(undoes=scope.undoes) if scope.undoes else self._lineage,
+            undoes=tuple(dict.fromkeys(release.number for release in scope.undone)),
         )
         return stack
 
@@ -249,31 +247,74 @@ class _Deploy:
         return tuple(created)
 
     def release(self, stack: Stack) -> DeployStackResponse:
-        """Write the services, start the stack's update, and return what becomes of each service."""
-        tx, request, removed, applied = self._tx, self._request, self._removed, self._applied
-        writer = _ServiceWriter(tx, stack, request, self._new_id)
-        results = [writer.try_write(spec, field) for field, spec in self._written.items()]
-        writer.update_partners(skipped={*applied, *removed})
-        evidence_notes = warn_of_missing_evidence(tx, writer.updated)
-        is_revised = self._old is None or self._old.revision != stack.revision
-        if all(results) and (is_revised or writer.before or removed or _is_unfinished(stack)):
-            update = stack_updates.start_update(
-                tx, stack, writer.before, removed, request, pending=self._pending, written=applied
-            )
-            update = replace(update, kept=self._scope.kept)
-            tx.update(stack := replace(stack, update=update, suspended_update=None))
+        """Write the services, open the release, and return what becomes of each service."""
+        tx, request, removed = self._tx, self._request, self._removed
+        rows = {spec.name: tx.named(Service, spec.name) for spec in self._written.values()}
+        written: dict[str, bool] = {}
+        for field, spec in self._written.items():
+            with rejections.attempt(tx):
+                written[spec.name] = self._write_service(stack, spec, field)
+        before = {name: rows[name] for name, is_changed in written.items() if is_changed}
+        for service in filter(None, (tx.named(Service, name) for name in before)):
+            groups.scale_partners(tx, service, {*rows, *removed})
+            start_owners(tx, service)
+        stored = tx.base.get(Stack, stack.id)
+        is_revised = stored is None or stored.revision != stack.revision
+        old = {name: row.spec if row else None for name, row in rows.items() if name in written}
+        response = self._describe_services(stack, old, before, is_revised=is_revised)
+        notes = self._opening.open(stack, before, removed) if len(written) == len(rows) else ()
+        notes += list_consequences(tx, old) + auto_updates.list_notes(tx, stack.id, old)
+        others = self._opening.list_continued() if is_revised else ()
+        return replace(
+            response,
+            spec_notes=notes,
+            removed=tuple(name for name in removed if name not in others),
+            retained=tuple(sorted({*self._orphans} - {*removed, *request.spec.omitted})),
+        )
+
+    def _write_service(self, stack: Stack, spec: ServiceSpec, field: str) -> bool:
+        """Create or update a service, and return whether that has changed it."""
+        tx, is_rollback, number = self._tx, self._request.rollback, stack.revision
+        service = tx.named(Service, spec.name)
+        is_skipped = service is None and is_rollback and spec.runs_on_deploy
+        if is_skipped or spec.name in self._opening.waiting:
+            return False
+        if service is None:
+            add_service(tx, spec, self._new_id, stack.id, field, release=number)
+            return True
+        check_in_stack(service, stack, field)
+        changed = change_service(tx, service, spec, field, is_rollback=is_rollback, release=number)
+        if changed is not service:
+            return True
+        tasks = tx.tasks_of_service(service.id)
+        retry = None if is_rollback else retry_job(service, tx.now_ns, tasks)
+        # The file may now declare the count that the service was scaled to.
+        if (changed := retry or with_writers(tx, service)) is not service:
+            tx.update(changed)
+        return retry is not None
+
+    def _describe_services(
+        self, stack: Stack, old: _Specs, changed: Container[str], *, is_revised: bool
+    ) -> DeployStackResponse:
+        """Return the outcome of each written service. The `old` spec of a new one is None."""
+        specs, waiting = by_name(self._written.values()), self._opening.waiting
+        # Repeating a deploy that is still in progress waits for its remaining changes.
+        due = [name for name in old if name in changed or (name in waiting and not is_revised)]
+        jobs = (name for name in old if self._request.rollback and specs[name].runs_on_deploy)
+        retained = tuple(n for n in jobs if n in changed or not (old[n] or n in waiting))
+        updated = tuple(name for name in due if old[name])
         return DeployStackResponse(
             stack=stack,
-            evidence_notes=evidence_notes,
-            spec_notes=list_consequences(tx, writer.old)
-            + auto_updates.list_notes(tx, stack.id, writer.old),
-            created=tuple(writer.created),
-            updated=tuple(writer.updated),
-            unchanged=tuple(writer.unchanged),
-            removed=removed,
-            retained=tuple(sorted({*self._orphans} - {*removed, *request.spec.omitted})),
-            scaled_down=tuple(writer.scaled_down),
-            retained_jobs=tuple(writer.retained_jobs),
+            evidence_notes=warn_of_missing_evidence(self._tx, updated),
+            created=tuple(name for name in due if not old[name]),
+            updated=updated,
+            unchanged=tuple(name for name in old if name not in due and name not in retained),
+            scaled_down=tuple(
+                ScaledDown(name=name, before=spec.replicas, after=specs[name].replicas)
+                for name, spec in old.items()
+                if spec and name in changed and specs[name].replicas < spec.replicas
+            ),
+            retained_jobs=retained,
         )
 
 
@@ -286,119 +327,6 @@ def _mark_abandoned_images(
     abandoned = (*old.spec.services, *(service.spec for service in live if service))
     failure = f"revision {old.revision} was rolled back"
     failed_images.mark_failed(tx, old.name, abandoned, restored.services, failure)
-
-
-def _is_unfinished(stack: Stack) -> bool:
-    """Return whether the stack's last update failed.
-
-    Deploying the same spec then retries the update, or accepts the rolled-back state as the desired
-    state.
-    """
-    state = None if stack.update is None else stack.update.state
-    return state is UpdateState.ROLLBACK_COMPLETED or (state is not None and state.is_paused)
-
-
-class _ServiceWriter:
-    """Writes the services of a stack and records the outcome for each.
-
-    `before` maps each changed service to its previous revision, or to None if it is new. `old`
-    does the same for the spec of every service.
-    """
-
-    def __init__(
-        self, tx: Transaction, stack: Stack, request: DeployStackRequest, new_id: NewId
-    ) -> None:
-        self.before: dict[str, int | None] = {}
-        self.old: dict[str, ServiceSpec | None] = {}
-        self.created: list[str] = []
-        self.updated: list[str] = []
-        self.unchanged: list[str] = []
-        self.retained_jobs: list[str] = []
-        self.scaled_down: list[ScaledDown] = []
-        self._tx = tx
-        self._stack = stack
-        self._new_id = new_id
-        self._is_rollback = request.rollback
-        update = stack.update
-        is_same = update is not None and update.revision == stack.revision
-        self._waiting = {
-            change.name
-            for change in (update.services if update is not None and is_same else ())
-            if change.is_waiting and update is not None and update.state is UpdateState.UPDATING
-        }
-
-    def try_write(self, spec: ServiceSpec, field: str) -> bool:
-        """Create or update a service. Return False if an error was collected instead."""
-        with rejections.attempt(self._tx):
-            self._write(spec, field)
-            return True
-        del self.old[spec.name]
-        return False
-
-    def update_partners(self, skipped: Container[str]) -> None:
-        """Scale and start the services outside the deploy that the written services need."""
-        for service in filter(None, (self._tx.named(Service, name) for name in self.before)):
-            groups.scale_partners(self._tx, service, skipped)
-            start_owners(self._tx, service)
-
-    def _write(self, spec: ServiceSpec, field: str) -> None:
-        service = self._tx.named(Service, spec.name)
-        self.old[spec.name] = None if service is None else service.spec
-        if spec.name in self._waiting:
-            # This repeats a deploy that is still in progress, so just wait for it.
-            (self.created if service is None else self.updated).append(spec.name)
-        elif service is None and self._is_rollback and spec.runs_on_deploy:
-            self.retained_jobs.append(spec.name)
-        elif service is None:
-            add_service(
-                self._tx, spec, self._new_id, self._stack.id, field, release=self._stack.revision
-            )
-            self.before[spec.name] = None
-            self.created.append(spec.name)
-        else:
-            self._change(service, spec, field)
-
-    def _change(self, service: Service, spec: ServiceSpec, field: str) -> None:
-        check_in_stack(service, self._stack, field)
-        if spec.replicas < service.spec.replicas:
-            self.scaled_down.append(
-                ScaledDown(name=spec.name, before=service.spec.replicas, after=spec.replicas)
-            )
-        is_run = not self._is_rollback
-        changed = change_service(
-            self._tx, service, spec, field, start_run=is_run, release=self._stack.revision
-        )
-        if not is_run and changed is not service and spec.runs_on_deploy:
-            self.retained_jobs.append(spec.name)
-        if is_run and changed is service:
-            tasks = self._tx.tasks_of_service(service.id)
-            if (retry := retry_job(service, self._tx.now_ns, tasks)) is not None:
-                self._tx.update(retry)
-                changed = retry
-        if changed is service:
-            self.unchanged.append(spec.name)
-            # The file may now declare the count that the service was scaled to.
-            if (declared := with_writers(self._tx, service)) is not service:
-                self._tx.update(declared)
-            if self._is_unproven(service):
-                self.before[spec.name] = service.released_revision
-        else:
-            self.before[spec.name] = service.released_revision
-            self.updated.append(spec.name)
-
-    def _is_unproven(self, service: Service) -> bool:
-        """Return whether the deploy must wait for an unchanged service that no update watches.
-
-        Its release has begun outside of the stack, or it was about to be pruned.
-        """
-        if self._is_rollback and service.spec.mode.is_job:
-            return False  # A rollback does not run jobs, so their earlier runs do not concern it.
-        update = self._stack.unfinished_update
-        is_undecided = service.canary is not None and service.canary.phase.is_undecided
-        if not is_undecided and (update is None or service.name not in update.removed):
-            return False
-        changes = () if update is None else update.services
-        return all(change.name != service.name for change in changes)
 
 
 def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
@@ -473,25 +401,6 @@ def _without_kept_counts(tx: Transaction, stack: StackSpec) -> StackSpec:
     return replace(stack, services=tuple(services))
 
 
-def _list_steps(stack: Stack | None, names: Iterable[str]) -> set[str]:
-    """Return the step jobs among some names. Each is removed along with its parent service."""
-    services = () if stack is None else stack.spec.services
-    return {job.name for service in services for job in step_jobs(service)}.intersection(names)
-
-
-def _find_orphans(tx: Transaction, spec: StackSpec) -> list[Service]:
-    """Return the stack's services that are missing from its new spec."""
-    stack = tx.named(Stack, spec.name)
-    if stack is None:
-        return []
-    names = {service_spec.name for service_spec in spec.services}
-    return [
-        service
-        for service in tx.all(Service)
-        if service.stack_id == stack.id and service.name not in names and not service.is_removing
-    ]
-
-
 def _has_diverged(
     tx: Transaction, stack: Stack, specs: Iterable[ServiceSpec], *, is_rollback: bool
 ) -> bool:
@@ -499,7 +408,8 @@ def _has_diverged(
 
     Services that the stack's update has not reached yet do not count.
     """
-    waiting = set(list_pending(tx, stack))
+    changes = () if stack.update is None else stack.update.services
+    waiting = {change.name for change in changes if change.is_pending}
     services = ((spec, tx.named(Service, spec.name)) for spec in specs if spec.name not in waiting)
     return any(
         not (is_same_release(row.spec, spec) if row else is_rollback and spec.runs_on_deploy)

@@ -55,13 +55,13 @@ def _list_undecided(stack: Stack, services: Sequence[Service]) -> Iterator[str]:
     for service in services:
         if service.is_awaiting_promotion:
             yield f"the release of {service.name} is awaiting approval"
-    for update in filter(None, (stack.update, stack.suspended_update)):
+    if (update := stack.update) is not None:
         if update.state.is_paused:
             yield f"the release of revision {update.revision} is paused"
         if update.state.is_active:
             yield f"the release of revision {update.revision} is in progress"
     if stack.active_watch is not None:
-        yield f"revision {stack.revision} is still being watched for crashes"
+        yield f"revision {stack.active_watch.revision} is still being watched for crashes"
     for service in services:
         state = None if service.update is None or service.is_stopped else service.update.state
         if state is not None and (state.is_active or state.is_paused):

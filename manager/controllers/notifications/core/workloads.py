@@ -26,6 +26,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running, may_serve, slots_of
 from skep.manager.orchestration.services.shared_networks import find_shared_network
 from skep.manager.workloads.resources.core.readiness import as_alone
+from skep.manager.workloads.stacks.core.releases.records import read_report
 
 # Longer than a restart, and than the detection of a lost node that would explain the failure.
 FAILURE_DELAY_S = 30.0
@@ -91,7 +92,11 @@ class Workloads:
         return partial(describe_service, self._view, service, self._now_ns)
 
     def _check_release(self, stack: Stack) -> Condition:
-        key, update = f"release/{stack.id}", stack.update
+        key, update = f"release/{stack.id}", read_report(self._view, stack).stack.update
+        deploy = stack.last_deploy
+        if update and deploy and deploy.rollback_message and not update.failed:
+            # The stack has the status of another release, which has outlasted that rollback.
+            update = read_report(self._view, stack, deploy.revision).stack.update
         if update is None or update.state.is_active:
             return Condition(key, State.UNKNOWN)
         if not has_failed(update):
@@ -116,7 +121,7 @@ class Workloads:
             return Condition(key, State.UNKNOWN)
         if not update.state.is_paused and not service.is_rolled_back:
             return Condition(key, State.HEALTHY, f"Service {service.name} was updated successfully")
-        if stack is not None and _is_reported_with_stack(update.started_at_ns, stack):
+        if stack is not None and _is_reported_with_stack(service, update.started_at_ns, stack):
             return Condition(key, State.UNKNOWN)
         outcome = "is paused" if update.state.is_paused else "was rolled back"
         ended = "was aborted by a user" if service.is_aborted_by_user else "failed"
@@ -263,12 +268,14 @@ def _is_monitored(stack: Stack | None, service: Service | None = None) -> bool:
     return not (service.is_removing or service.is_stopped) and service.one_off is None
 
 
-def _is_reported_with_stack(started_at_ns: int, stack: Stack) -> bool:
+def _is_reported_with_stack(service: Service, started_at_ns: int, stack: Stack) -> bool:
     """Return whether a service's failed update is part of, or superseded by, a stack's release."""
     release = stack.update
     if release is None:
         return False
-    if release.state.is_active or started_at_ns < release.started_at_ns:
+    is_pending = release.state.is_active and service.name in release.list_names()
+    is_restored = service.is_rolled_back and service.revision <= stack.revision
+    if is_pending or is_restored or started_at_ns < release.started_at_ns:
         return True
     return has_failed(release) and started_at_ns <= (release.finished_at_ns or started_at_ns)
 

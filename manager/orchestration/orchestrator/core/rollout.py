@@ -5,7 +5,7 @@ Tasks are replaced a few slots at a time until all slots have the target revisio
 restarting or moving individual tasks. Each call:
 
 1. Determines the progress of each slot (`progress`).
-2. Records failed slots, and pauses or rolls back if there are too many.
+2. Records failed slots, and pauses if there are too many.
 3. Records whether the new revision has proven healthy.
 4. Updates as many additional slots as the policy allows.
 5. Returns the final status once every slot is updated.
@@ -20,24 +20,25 @@ than the policy allows.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.members import find_leader
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text, join_text
-from skep.manager.orchestration.orchestrator.core.coordination import (
+from skep.manager.orchestration.orchestrator.core.availability import is_available
+from skep.manager.orchestration.orchestrator.core.disruptions import (
+    RECHECK_NS,
+    Ledger,
+    find_blocked_slots,
+)
+from skep.manager.orchestration.orchestrator.core.following import (
     find_busy_slots,
     find_member_blocked_slots,
-)
-from skep.manager.orchestration.orchestrator.core.disruptions import RECHECK_NS, find_blocked_slots
-from skep.manager.orchestration.orchestrator.core.member_order import (
-    find_deferred_leader,
-    find_stranded,
-    find_unreachable,
 )
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import (
@@ -65,6 +66,7 @@ from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 NAMED_LIMIT = 5
 # How often to re-check whether a slot can be placed.
 PLACEMENT_RECHECK_NS = 10 * SECOND_NS
+_UNFINISHED = (Phase.OUTDATED, Phase.CROWDED, *HELD_BACK, Phase.IN_FLIGHT)
 _EXITED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
@@ -92,11 +94,12 @@ def advance_update(
     if not status.state.is_active:
         return _update_late_slots(snapshot, status, slots, plan)
     updates = [slot_update(snapshot, slot, status) for slot in slots.values()]
-    if _must_await_dependency(snapshot, status, updates):
+    is_pending = status.state.is_rollback and any(u.phase is Phase.OUTDATED for u in updates)
+    if is_pending and snapshot.awaits_restored_dependency():
         return _await_dependency(snapshot, updates, plan)
     status = _with_failures(snapshot, status, updates)
     if _has_failed(status, updates, count):
-        plan.update, plan.rollback_reason = _handle_failure(snapshot, status, updates)
+        plan.update = _handle_failure(snapshot, status, updates)
         return UpdateStep()
     status = _with_proof(snapshot, status, updates)
     created = count - len(slots)
@@ -114,14 +117,6 @@ def advance_update(
     }
     handled = frozenset(changed | waiting)
     return UpdateStep(handled, _completed_status(snapshot, status) if is_complete else None)
-
-
-def _must_await_dependency(
-    snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
-) -> bool:
-    """Return whether a rollback has tasks to replace, but a dependency must be restored first."""
-    is_pending = any(update.phase is Phase.OUTDATED for update in updates)
-    return status.state.is_rollback and is_pending and snapshot.awaits_restored_dependency()
 
 
 def _await_dependency(snapshot: Snapshot, updates: list[SlotUpdate], plan: Plan) -> UpdateStep:
@@ -168,12 +163,7 @@ def _with_failures(
     # A dependent keeps a slot that has no instance at the moment.
     present.update(() if snapshot.membership is None else snapshot.membership.root_slots)
     failed = {update.slot.number for update in updates if update.phase is Phase.FAILED}
-    failed_slots = tuple(sorted(failed | (set(status.failed_slots) & present)))
-    return (
-        status
-        if failed_slots == status.failed_slots
-        else replace(status, failed_slots=failed_slots)
-    )
+    return replace(status, failed_slots=tuple(sorted(failed | ({*status.failed_slots} & present))))
 
 
 def _with_proof(
@@ -216,21 +206,21 @@ def _excused_slots(updates: list[SlotUpdate]) -> set[int]:
 
 def _handle_failure(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
-) -> tuple[UpdateStatus, Text | None]:
-    """Return the status of a failed update, and the rollback reason if the policy requires one."""
+) -> UpdateStatus:
+    """Return the status of a failed update."""
     reasons = [update.reason for update in updates if update.reason]
     subjects = (
         join_text("; ", reasons[:NAMED_LIMIT]) or f"slots {_failed_slot_names(snapshot, status)}"
     )
     reason = "failure or early termination of " + subjects
     cause = next((update.cause for update in updates if update.cause is not None), None)
-    return _end_as_failed(snapshot, replace(status, reason=reason, cause=cause), "due to " + reason)
+    return _end_as_failed(snapshot, replace(status, reason=reason, cause=cause))
 
 
 def give_up_update(
     snapshot: Snapshot, status: UpdateStatus, slots: Collection[int], reason: str
-) -> tuple[UpdateStatus, Text | None]:
-    """End an update that cannot reach some slots, and return the same as `_handle_failure`.
+) -> UpdateStatus:
+    """End an update that cannot reach some slots, and return its status.
 
     A rollback has nothing left to do if no task of another revision is desired.
     """
@@ -238,24 +228,22 @@ def give_up_update(
     if status.state.is_rollback and all(
         t.revision == target for t in snapshot.tasks if t.is_wanted
     ):
-        return _completed_status(snapshot, status), None
+        return _completed_status(snapshot, status)
     failed = tuple(sorted({*status.failed_slots, *slots}))
     status = replace(status, failed_slots=failed, reason=reason)
     if status.policy.failure_action is FailureAction.CONTINUE:
-        return _completed_status(snapshot, status), None
-    return _end_as_failed(snapshot, status, f"because {reason}")
+        return _completed_status(snapshot, status)
+    return _end_as_failed(snapshot, status)
 
 
-def _end_as_failed(
-    snapshot: Snapshot, status: UpdateStatus, explanation: Text
-) -> tuple[UpdateStatus, Text | None]:
-    if status.state is UpdateState.ROLLBACK_STARTED:
-        paused, message = UpdateState.ROLLBACK_PAUSED, "rollback paused " + explanation
-    else:
-        paused, message = UpdateState.PAUSED, "update paused " + explanation
-        if status.policy.failure_action is FailureAction.ROLLBACK:
-            return status, "update rolled back " + explanation
-    return replace(status, state=paused, message=message, finished_at_ns=snapshot.now_ns), None
+def _end_as_failed(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
+    is_rollback = status.state.is_rollback
+    return replace(
+        status,
+        state=UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED,
+        message=f"{'rollback' if is_rollback else 'update'} paused due to " + status.reason,
+        finished_at_ns=snapshot.now_ns,
+    )
 
 
 def _is_complete(snapshot: Snapshot, updates: list[SlotUpdate], count: int) -> bool:
@@ -530,3 +518,68 @@ def _unfit_reason(snapshot: Snapshot, slot: Slot) -> str | None:
     return snapshot.unfit_reason(
         snapshot.nodes[node_id], snapshot.service.task_revision, is_placed=False
     )
+
+
+def find_deferred_leader(snapshot: Snapshot, updates: Sequence[SlotUpdate]) -> int | None:
+    """Return the leader's slot if it must wait for other slots, so that leadership changes once.
+
+    This is decided in every pass, because leadership moves during the update.
+    """
+    leader = find_leader(snapshot.tasks)
+    if leader is None or not leader.is_wanted or not leader.is_available:
+        return None
+    others = (update for update in updates if update.slot.number != leader.slot)
+    is_deferred = any(update.phase in _UNFINISHED for update in others)
+    # A forced update must not wait for an update that the budget can block.
+    peers = (p for p in snapshot.budget_peers() if _is_forced(p) or not _is_forced(snapshot))
+    return leader.slot if is_deferred or any(map(_goes_first, peers)) else None
+
+
+def _is_forced(snapshot: Snapshot) -> bool:
+    return snapshot.service.update is not None and snapshot.service.update.ignores_budget
+
+
+def _goes_first(peer: Snapshot) -> bool:
+    """Return whether another service of the group is about to replace a follower."""
+    service = peer.service
+    is_updating = service.update is not None and service.update.state.is_active
+    if not is_updating or service.queued_at_ns is not None or find_leader(peer.tasks) is not None:
+        return False
+    outdated = (task for task in peer.tasks if task.revision != service.task_revision)
+    return any(is_available(peer, task) for task in outdated)
+
+
+def find_stranded(snapshot: Snapshot, status: UpdateStatus, outdated: Sequence[Slot]) -> list[Slot]:
+    """Return the members that are replaced regardless of the policy's parallelism.
+
+    These members were never available, or were unavailable before the update started. If readiness
+    requires a quorum, a fix that reached them one at a time would never become ready. The budget
+    still limits the stops of members that are running, unless it is overridden.
+    """
+    if not outdated or snapshot.budget() is None:
+        return []
+
+    def is_stranded(task: Task) -> bool:
+        since_ns = task.ready_changed_at_ns if task.status.is_unready else task.updated_at_ns
+        return task.healthy_at_ns is None or since_ns <= status.started_at_ns
+
+    return [slot for slot in outdated if not slot.is_serving and is_stranded(slot.current)]
+
+
+def find_unreachable(snapshot: Snapshot, outdated: Sequence[Slot]) -> frozenset[int]:
+    """Return the slots on lost nodes that an update must leave alone for now.
+
+    These members may only be cut off from the managers, and cannot be replaced on another node. If
+    more of them were told to stop than the budget allows, they would all stop on reconnecting.
+    """
+
+    def may_be_serving(task: Task) -> bool:
+        is_lost = task.node_id in snapshot.nodes and snapshot.loss_reason(task) is not None
+        if not (is_lost and task.is_wanted and task.status.is_up and task.status.is_healthy):
+            return False
+        return snapshot.forbids_overlap(task) and snapshot.is_pinned(task)
+
+    if not outdated or snapshot.budget() is None or _is_forced(snapshot):
+        return frozenset()
+    lost = frozenset(slot.number for slot in outdated if any(map(may_be_serving, slot.tasks)))
+    return lost if lost and Ledger(snapshot).is_exceeded else frozenset()

@@ -1,11 +1,10 @@
-"""Checks that a canary or blue-green release is safe to start or to replace."""
+"""Checks that a canary or blue-green release is safe to start."""
 
 from __future__ import annotations
 
 from skep.domain.checks.canary import check_can_run_alongside
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.objects import Service, Volume
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.storage import may_retain_anonymous_volumes, named_targets
 from skep.manager.database.rpc.errors import failed_precondition
@@ -39,42 +38,19 @@ def check_release(view: View, old: Service, new: Service, field: str) -> None:
         _check_stable_tasks(view, old, status, field)
 
 
-def check_not_withdrawn(view: View, old: Service, new: Service) -> None:
-    """Raise CallError if a change to one service drops a release that its stack is waiting for.
-
-    The stack's deploy would otherwise update the dependent services, and report success.
-    """
-    if old.canary is None or not old.canary.phase.keeps_stable:
-        return
-    if new.canary is not None or new.task_revision == old.task_revision:
-        return
-    stack = view.get(Stack, old.stack_id or "")
-    if stack is None or stack.update is None or stack.update.state is not UpdateState.UPDATING:
-        return
-    if any(change.name == old.name for change in stack.update.services):
-        raise failed_precondition(
-            f"the deploy of stack {stack.name!r} is waiting for the release of service "
-            f"{old.name!r}, which this change would discard; first run 'skep service rollback "
-            f"{old.name}', or deploy the stack again"
-        )
-
-
 def _check_stable_tasks(view: View, service: Service, status: CanaryStatus, field: str) -> None:
-    """Raise CallError if an unfinished update has tasks that are not of the stable revision.
-
-    The release would keep them as its baseline, or take away their traffic if it is their revision.
-    """
+    """Raise CallError if the canary's version is already serving, and would lose its traffic."""
     update, name = service.update, service.name
     if update is None or not (update.state.is_active or update.state.is_paused):
         return
-    expected = (status.stable_revision, *update.retired_revisions)
-    if all(t.revision in expected for t in view.tasks_of_service(service.id) if t.is_wanted):
+    wanted = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
+    if status.revision not in wanted or status.revision in update.retired_revisions:
         return
     remedy = "wait" if update.state.is_active else "rollback"
     if update.state is UpdateState.ROLLBACK_PAUSED:
         remedy = "update"
     raise failed_precondition(
-        f"service {name!r} has no stable revision for a canary or blue-green release, because its "
+        f"service {name!r} still runs this version, which cannot be a canary while its "
         f"{'rollback' if update.state.is_rollback else 'last update'} has not finished; first run "
         f"'skep service {remedy} {name}', or use the 'rolling' strategy",
         f"{field}.canary.strategy",

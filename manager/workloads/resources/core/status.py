@@ -62,6 +62,7 @@ from skep.manager.workloads.resources.core.readiness import (
     owner_problems,
     readiness_problems,
     route_problems,
+    target_problems,
 )
 
 # Maximum number of distinct problems per service, and of slots listed per problem.
@@ -138,8 +139,10 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
     given_up = {task.slot for task in latest if has_given_up(snapshot, task)} - done
     missing_vips, update = _networks_without_vip(view, service), service.update
     outages = _outage_problems(snapshot, tasks, SLOTS_LIMIT)
-    silent = list_not_listening(service, (task for task in tasks if task.id in up_to_date))
-    dead_routes = route_problems(view, service) if silent and not alone else ()
+    current = [task for task in tasks if task.id in up_to_date]
+    silent = list_not_listening(service, current)
+    dead_ports = route_problems(view, service) if silent and not alone else ()
+    dead_ports += () if alone else target_problems(view, service, current)
     errors = (
         *((Problem(text=describe_budget_wait(service, tasks)),) if service.budget_wait else ()),
         *outages,
@@ -152,7 +155,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
         *_problems(service, _without_held(service, tasks)),
         *_no_eligible_node_problems(view, snapshot, count),
         *missing_vips,
-        *dead_routes,
+        *dead_ports,
         *readiness_problems(tasks, SLOTS_LIMIT),
         *(owner_problems(view, service, tasks, SLOTS_LIMIT) if snapshot.membership else ()),
     )
@@ -172,7 +175,7 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
             and not (service.holds and up_to_date)
             and not service.is_removing
             and _has_allocated_ports(service)
-            and not (missing_vips or dead_routes)
+            and not (missing_vips or dead_ports)
             and not (update is not None and (update.state.is_active or update.state.is_paused))
         ),
         problems=problems[:PROBLEMS_LIMIT],
@@ -191,11 +194,20 @@ def service_view(view: View, service: Service, *, alone: bool = False) -> Servic
 def _with_stable_track(status: ServiceView, stable: Track, canary: Track) -> ServiceView:
     """Return the status during a canary or blue-green release, in which the old tasks matter."""
     tasks = _without_held(status.service, tuple(stable.snapshot.tasks))
-    is_starting = is_starting_tasks(stable) or is_starting_tasks(canary)
+    assert status.service.update is not None, status.service
+    # A rollout that this release has interrupted may have left tasks that never start.
+    since_ns = status.service.update.started_at_ns
+    is_starting = is_starting_tasks(stable, since_ns) or is_starting_tasks(canary)
+    problems = (*status.problems, *_problems(stable.snapshot.service, tasks))
+    others = {task.revision for task in tasks if is_running(task)}
+    others -= {stable.snapshot.service.task_revision, *status.service.update.retired_revisions}
+    for number in sorted(others):
+        text = f"some tasks are still on revision {number} until the promotion or rollback"
+        problems += (Problem(text=text),)
     return replace(
         status,
         running=sum(any(map(is_running, slot.tasks)) for slot in stable.slots.values()),
-        problems=(*status.problems, *_problems(stable.snapshot.service, tasks))[:PROBLEMS_LIMIT],
+        problems=problems[:PROBLEMS_LIMIT],
         is_awaiting_promotion=status.service.is_awaiting_promotion and not is_starting,
     )
 

@@ -15,8 +15,9 @@ from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, StackId, replace
 from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
-from skep.domain.releases import is_same_version
-from skep.domain.rows.objects import Network, Revision, Service, revision_id
+from skep.domain.revisions import is_same_release
+from skep.domain.rows.objects import Network, Service
+from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
@@ -25,14 +26,14 @@ from skep.domain.tasktext import Text
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.numbering import next_stack_number
+from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     record_failure,
-    revisions_of,
 )
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core import provenance, removal
+from skep.manager.workloads.stacks.core import removal
+from skep.manager.workloads.stacks.core.releases import opening, records, watch
 
 NewId = Callable[[], str]
 R = TypeVar("R", Service, Network)
@@ -60,65 +61,46 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
         )
         # The stack continues the numbers that its services have used so far.
         number = max((row.revision for row in services), default=1)
-        stack = Stack(id=StackId(new_id()), name=name, spec=spec, revision=number)
-        tx.create(stack)
-        add_revision(tx, stack, NOTE, is_from_docker_api=True)
+        stack = _create(tx, spec, new_id, number)
     for row in (*services, *networks):
         assert stack is not None
         tx.update(replace(row, stack_id=stack.id))
     return stack
 
 
+def _create(tx: Transaction, spec: StackSpec, new_id: NewId, number: int = 1) -> Stack:
+    tx.create(stack := Stack(id=StackId(new_id()), name=spec.name, spec=spec, revision=number))
+    add_revision(tx, stack, NOTE, is_from_docker_api=True)
+    return stack
+
+
 def with_completion(tx: Transaction, stack: Stack) -> Stack:
     """Mark the stack's latest Docker-deployed revision complete if its rollout succeeded.
 
-    For any stack, also record the result of `find_failure`. Return the resulting stack.
+    Also record the result of `find_failure`. Return the resulting stack.
     """
     if failure := find_failure(tx, stack):
         record_failure(tx, stack, failure)
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack
-    views = [service_view(tx, service) for service in _services(tx, stack)]
+    views = [service_view(tx, row) for row in tx.all(Service) if row.stack_id == stack.id]
     is_complete = views and stackstatus.evaluate(stack, views).verdict is StackVerdict.SUCCEEDED
     return replace(stack, complete_revision=stack.revision) if is_complete else stack
 
 
 def find_failure(view: View, stack: Stack) -> Text:
-    """Return how a service has abandoned the stack's latest revision, or "" if none has.
-
-    A user may have rolled back a service that it changed. In a Docker-deployed revision, a
-    service's update may also have failed.
-    """
+    """Return how the stack's latest revision has failed, if a Docker client deployed it, or ""."""
     row = view.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    if row is None or row.abandoned_at_ns is not None:
+    if stack.update is not None or row is None or row.abandoned_at_ns is not None:
         return ""
     for spec in stack.spec.services:
         service = view.named(Service, spec.name)
         if service is None or service.stack_id != stack.id or service.update is None:
             continue
-        update = service.update
-        is_undone = update.state.is_rollback and update.is_requested
-        is_recent = update.started_at_ns >= row.created_at_ns
-        is_lost = is_undone and is_recent and not is_same_version(spec, service.spec)
-        if is_lost and _has_changed(view, row, service, spec):
-            return f"{service.name} was rolled back manually"
-        if stack.update is not None:
-            continue
-        is_reverted = service.requested_revision != service.revision
-        if service.update.state is UpdateState.PAUSED or (
-            is_reverted and service.spec.task != spec.task
-        ):
-            return f"{service.name}: " + (service.update.reason or service.update.message)
+        update, is_reverted = service.update, service.requested_revision != service.revision
+        if update.state is UpdateState.PAUSED or (is_reverted and service.spec.task != spec.task):
+            return f"{service.name}: " + (update.reason or update.message)
     return ""
-
-
-def _has_changed(view: View, row: StackRevision, service: Service, spec: ServiceSpec) -> bool:
-    """Return whether a stack revision has changed a service, whose `spec` it lists."""
-    previous = view.get(StackRevision, stack_revision_id(row.stack_id, row.predecessor))
-    if previous is None or view.get(Revision, revision_id(service.id, row.number)) is not None:
-        return True
-    listed = (old for old in previous.spec.services if old.name == spec.name)
-    return not any(is_same_version(old, spec) for old in listed)
 
 
 def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> tuple[StackId, int]:
@@ -132,11 +114,7 @@ def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> 
         CallError: The stack is being removed.
     """
     check_stack_name(name, "stack")
-    stack = adopt_stack(tx, name, new_id)
-    if stack is None:
-        stack = Stack(id=StackId(new_id()), name=name, spec=StackSpec(name=name))
-        tx.create(stack)
-        add_revision(tx, stack, NOTE, is_from_docker_api=True)
+    stack = adopt_stack(tx, name, new_id) or _create(tx, StackSpec(name=name), new_id)
     if stack.is_removing:
         raise failed_precondition(f"stack {name!r} is still being removed; try again shortly")
     if stack.is_down:
@@ -153,17 +131,16 @@ def forget_service(tx: Transaction, name: str, service: Service, new_id: NewId) 
     stack = adopt_stack(tx, name, new_id)
     if stack is None or stack.is_removing:
         return
-    if any(not row.is_removing and row.id != service.id for row in _services(tx, stack)):
-        _change(tx, stack, service.name, None)
+    if any(row.id != service.id for row in records.list_services(tx, stack.id)):
+        if number := _change(tx, stack, service.name, None):
+            opening.record_removal(tx, stack, service, number)
         return
     for network in tx.all(Network):
         if network.stack_id == stack.id:
             labels = tuple(sorted({**dict(network.spec.labels), STACK_LABEL: name}.items()))
             labeled = replace(network.spec, labels=labels)
             tx.update(replace(network, stack_id=None, spec=labeled))
-    for revision in revisions_of(tx, stack):
-        tx.remove(StackRevision, revision.id)
-    tx.remove(Stack, stack.id)
+    records.delete_stack(tx, stack)
     removal.remove_source(tx, name)
 
 
@@ -174,44 +151,35 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         The number of the revision that records the change, or 0 if none does.
     """
     old = _spec_of(stack, name)
-    if old is None or spec is None:
-        is_same = old is spec
-    else:
-        # Scaling can be frequent and does not create a revision.
-        is_same = replace(old, replicas=spec.replicas) == spec
-    if is_same or (stack.update is not None and stack.update.state.is_active):
+    # Scaling can be frequent and does not create a revision.
+    is_same = is_same_release(old, spec) if old and spec else old is spec
+    kinds = {release.kind for release in records.list_open(tx, stack.id)}
+    if is_same or kinds - {ReleaseKind.UPDATE}:
         return 0
+    watch.clear_pause(tx, stack.id, restart=False)
     services = [item for item in stack.spec.services if item.name != name]
     preserve_replicas = tuple(item for item in stack.spec.preserve_replicas if item != name)
     if spec is not None:
         services.append(spec)
         preserve_replicas += (name,)
-    network_names = {item.name for item in stack.spec.networks}
-    networks = (row.spec for row in tx.all(Network) if row.stack_id == stack.id)
+    listed = {item.name for item in stack.spec.networks}
+    added = (r.spec for r in tx.all(Network) if r.stack_id == stack.id and r.name not in listed)
     new_spec = replace(
         stack.spec,
         services=tuple(services),
-        networks=(
-            *stack.spec.networks,
-            *(item for item in networks if item.name not in network_names),
-        ),
+        networks=(*stack.spec.networks, *added),
         preserve_replicas=preserve_replicas,
     )
     current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    number, pending = next_stack_number(tx, stack), provenance.read_pending(tx, stack)
-    lineage = provenance.find_lineage(tx, stack, pending, new_spec, (name,))
+    number = next_stack_number(tx, stack)
     if current is not None and number == current.number + 1 and _is_open(tx, current, name):
         tx.update(replace(stack, spec=new_spec, update=None))
-        replaces = sorted({*current.replaces, *lineage.replaces} - {current.number}, reverse=True)
-        released = (*current.released, *lineage.released)
-        tx.update(replace(current, spec=new_spec, released=released, replaces=tuple(replaces)))
+        tx.update(replace(current, spec=new_spec))
         return current.number
     stack = with_completion(tx, stack)
-    stack = replace(
-        stack, spec=new_spec, update=None, suspended_update=None, watch=None, revision=number
-    )
+    stack = replace(stack, spec=new_spec, update=None, last_deploy=None, revision=number)
     tx.update(stack)
-    add_revision(tx, stack, NOTE, is_from_docker_api=True, lineage=lineage)
+    add_revision(tx, stack, NOTE, is_from_docker_api=True)
     return number
 
 
@@ -225,10 +193,6 @@ def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
         return False
     before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.predecessor))
     return _spec_of(current, name) == (None if before is None else _spec_of(before, name))
-
-
-def _services(view: View, stack: Stack) -> list[Service]:
-    return [row for row in view.all(Service) if row.stack_id == stack.id]
 
 
 def _spec_of(row: Stack | StackRevision, name: str) -> ServiceSpec | None:

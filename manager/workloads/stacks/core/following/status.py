@@ -12,12 +12,12 @@ from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.manager.database.store.core.authors import find_user, is_removed, principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.pause import is_cluster_paused
-from skep.manager.workloads.resources.core.outcomes import (
+from skep.manager.workloads.resources.core.stack_revisions import (
     OPEN_OUTCOMES,
     evaluate_service,
     list_stack_history,
+    revisions_of,
 )
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 
 # Five polls, which is much longer than a leader change or a restart of the Git server takes.
 OVERDUE_AFTER_NS = 300 * SECOND_NS
@@ -147,7 +147,9 @@ def find_outcome(view: View, source: GitSource) -> RevisionOutcome | None:
     for later in (item for item in history if item.number > number):
         if any(undone < number for undone in later.undoes):
             return RevisionOutcome.PARTIALLY_ROLLED_BACK
-    return _find_undecided(view, stack, number) or outcome
+    earlier = {item.outcome for item in history if item.number < number}
+    undecided = (item for item in OPEN_OUTCOMES if item in earlier)
+    return _find_undecided(view, stack, number) or next(undecided, outcome)
 
 
 def _find_undecided(view: View, stack: Stack, number: int) -> RevisionOutcome | None:

@@ -2,25 +2,30 @@
 
 Dependencies are checked once per service revision, before its first task is created. Tasks that are
 replaced, rescheduled or added later do not wait. An unmet dependency never stops anything: until it
-is met, the service keeps running unchanged. `overlap` decides who waits for a monitor period.
+is met, the service keeps running unchanged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import cached_property
 from graphlib import TopologicalSorter
 
 from skep.domain.base import SECOND_NS
+from skep.domain.groups import find_groups, owners_of
 from skep.domain.messages.control import ServiceView
+from skep.domain.options.constraints import are_met
 from skep.domain.rows.listening import Listening
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.problems import Phase, ProblemCode
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
-from skep.domain.spec.order import Condition, Dependency, optional_dependencies
+from skep.domain.spec.order import Condition, Dependency, DependencyGraph, optional_dependencies
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import FailureAction, RestartCondition, ServiceSpec, StackSpec
+from skep.domain.storage import has_writable_storage
 from skep.domain.tasktext import Text, join_text
 from skep.explain.instances import is_incomplete
 from skep.explain.state import problem_text
@@ -29,13 +34,11 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services.ahead import is_release_ahead
-from skep.manager.orchestration.services.groups import group_of
+from skep.manager.orchestration.services.group_rules import group_of, list_partners
 from skep.manager.orchestration.services.handovers import leaves_gap
 from skep.manager.orchestration.services.revisions import needs_new_tasks
-from skep.manager.workloads.resources.core.readiness import unready_tasks
+from skep.manager.workloads.resources.core.readiness import target_problems, unready_tasks
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core.group_order import GroupOrder
-from skep.manager.workloads.stacks.core.overlap import MonitorOverlap
 
 _NEEDS = {
     Condition.STARTED: "to start",
@@ -65,17 +68,18 @@ class DependencyChecker:
         # A deploy must not complete without a service that replaces another.
         self._optional = optional_dependencies(stack.spec.dependencies) - self._successors
         self._dependencies: dict[str, list[Dependency]] = {}
-        self._dependents: dict[str, list[Dependency]] = {}
+        self._awaited: set[str] = set()
+        self._changes = {change.name: change for change in update.services}
         # A deploy does not run a job that has triggers, so nothing waits for such a job.
         triggered = {spec.name for spec in stack.spec.services if spec.schedule is not None}
-        self._groups = GroupOrder(view, stack.spec, {change.name for change in update.services})
+        self._groups = GroupOrder(view, stack.spec, self._changes)
         for dependency in stack.spec.dependencies:
             if dependency.on in triggered or self._groups.is_left_to_nodes(dependency):
                 continue
             self._dependencies.setdefault(dependency.service, []).append(dependency)
-            self._dependents.setdefault(dependency.on, []).append(dependency)
+            if dependency.is_required and self.is_waiting(dependency.service):
+                self._awaited.add(dependency.on)
         self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
-        self._changes = {change.name: change for change in update.services}
         self._overlap = MonitorOverlap(view, stack, update, self.specs)
         self._statuses: dict[str, ServiceView | None] = {}
         # Cached, because each check reads all tasks of a service that may have hundreds of
@@ -83,6 +87,16 @@ class DependencyChecker:
         self._unmet: dict[tuple[str, Condition, bool], str] = {}
         self._stable_at_ns: dict[str, int] = {}
         self._absent = frozenset(update.absent)
+        # Another release may have yet to create a dependency.
+        self._summary = stack.update or update
+        # A migration of another release runs first too, unless that release waits for a user.
+        self._due = {
+            change.name
+            for status in (release.status for release in view.releases_of(stack.id))
+            if status.state.is_active and not status.awaiting_promotion
+            for change in status.services
+            if change.is_pending and change.name not in self._changes
+        }
         self._unmet_behind: dict[str, str] = {}
 
     def service(self, name: str) -> ServiceView | None:
@@ -104,7 +118,7 @@ class DependencyChecker:
     def wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
         """Return why a service must wait, or "" if its change can start.
 
-        `old` is the service's spec before the change. See also `group_order`.
+        `old` is the service's spec before the change. See also `GroupOrder`.
         """
         if reason := self._own_wait_reason(change, old):
             return reason
@@ -115,8 +129,9 @@ class DependencyChecker:
         return ""
 
     def _own_wait_reason(self, change: ServiceChange, old: ServiceSpec | None) -> str:
-        is_same = old is not None and not needs_new_tasks(old, self.specs[change.name])
-        if is_same and not change.is_restarted:
+        if (spec := self.specs.get(change.name)) is None:
+            return ""  # It was to be restarted, and has since left the stack with its dependencies.
+        if old is not None and not (change.is_restarted or needs_new_tasks(old, spec)):
             # The change only scales or relabels a revision, and its dependencies were already met.
             return ""
         reason = next(filter(None, map(self._unmet_reason, self._dependencies_of(change.name))), "")
@@ -125,7 +140,7 @@ class DependencyChecker:
             reason = f"waiting for the monitor period of {monitored} to end"
         if reason:
             # Otherwise, the earlier release would run again until the dependency is met.
-            return "" if is_release_ahead(self._view, self.specs[change.name]) else reason
+            return "" if is_release_ahead(self._view, spec) else reason
         service = self._view.named(Service, change.name)
         if service is not None and service.handover and service.handover.delays_update:
             names = join_names([new.name for new in service.handover.successors])
@@ -150,15 +165,17 @@ class DependencyChecker:
         status = self.service(change.name)
         if status is None or change.is_waiting:
             return not change.is_waiting
-        if self._is_dropped(change) or self._is_outage_tolerated(status):
+        if self._is_outage_tolerated(status):
             return True
+        if (job := status.service.job) and status.phase is Phase.WAITING and not job.active:
+            return True  # A rollback has restored it without a run.
         if self._is_healthy(status):
             return self._stable_at(change, status) <= self._now_ns
         may_fail = change.is_retained or self.is_optional(change.name)
         return may_fail and bool(self._failure_reason(change, status))
 
     def is_released(self, change: ServiceChange) -> bool:
-        """Return whether a change is done, or was done before the service went down."""
+        """Return whether a change is done or promoted, or was done before the service went down."""
         if self.is_done(change):
             return True
         status = self.service(change.name)
@@ -166,6 +183,9 @@ class DependencyChecker:
             return False
         service, update = status.service, status.service.update
         has_succeeded = service.is_updated and update is not None and not update.failed_slots
+        has_succeeded |= (
+            service.canary is not None and service.released_revision == service.revision
+        )
         return has_succeeded and not service.holds and service.name not in self._successors
 
     def find_awaiting_promotion(self, changes: Sequence[ServiceChange]) -> tuple[str, ...]:
@@ -207,21 +227,14 @@ class DependencyChecker:
         """
         for change in self._update.services:
             status = self.service(change.name)
-            is_ignored = self.is_optional(change.name) or self._is_dropped(change)
-            if change.is_waiting or is_ignored:
+            if change.is_waiting or self.is_optional(change.name):
                 continue
             if change.name in self._successors and (status is None or status.service.is_removing):
                 return change.name, "it was removed"
-            if status is None:
-                continue
-            if reason := self._failure_reason(change, status):
+            if status and (reason := self._failure_reason(change, status)):
                 return change.name, reason
         waiting = (change for change in self._update.services if change.is_waiting)
         return next(filter(None, map(self._failed_dependency, waiting)), None)
-
-    def _is_dropped(self, change: ServiceChange) -> bool:
-        """Return whether a change is left over from an earlier update and no longer in the spec."""
-        return self._update.state is UpdateState.UPDATING and change.name not in self.specs
 
     def _failure_reason(self, change: ServiceChange, status: ServiceView) -> Text:
         update = status.service.update
@@ -234,7 +247,7 @@ class DependencyChecker:
             if update is None or update.started_at_ns < change.since_ns:
                 return ""
             return update.reason or update.message if status.service.is_rolled_back else ""
-        if status.phase in _FAILED and update is not None and not update.is_requested:
+        if status.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
             return update.reason or update.message
         if status.phase is Phase.GAVE_UP:
             return _problems(status) or "its tasks have exited"
@@ -248,10 +261,7 @@ class DependencyChecker:
         A service that has a health check, or that other services are waiting for, is not considered
         failed until its deadline.
         """
-        is_awaited = any(
-            dependency.is_required and self.is_waiting(dependency.service)
-            for dependency in self._dependents.get(change.name, ())
-        )
+        is_awaited = change.name in self._awaited
         has_restarts = any(problem.restarts for problem in status.problems)
         is_eligible = not status.service.spec.task.run.startup_checks and not is_awaited
         due_ns = self._timeline.add(max(change.since_ns, self._resumed_at_ns), LOOP_LIMIT_NS)
@@ -269,7 +279,7 @@ class DependencyChecker:
             return ""
         if status.service.spec.schedule is not None:
             return ""  # The job's latest run may have failed, but the rollback does not need it.
-        if status.phase in (Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
+        if status.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
             return _problems(status) or "its rollback is paused"
         return self._timeout_reason(change, status)
 
@@ -277,7 +287,9 @@ class DependencyChecker:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
         if status.service.holds and status.desired:
             return False
-        if status.not_listening and routing_of(status.service.spec).ports:
+        tasks = tuple(self._view.tasks_of_service(status.service.id))
+        has_dead_route = status.not_listening and routing_of(status.service.spec).ports
+        if has_dead_route or target_problems(self._view, status.service, tasks):
             return status.is_converged
         # A completed update excuses the failures of some tasks, but not of all.
         is_updated = status.service.is_updated and self._is_up(status)
@@ -285,15 +297,10 @@ class DependencyChecker:
             return True
         if status.phase is not Phase.STARTING or not self._is_up(status):
             return False
-        tasks = self._view.tasks_of_service(status.service.id)
         pending = [task for task in tasks if task.is_wanted and not task.status.is_available]
         if status.service.budget_wait:
             # A drain or restart is waiting. Its successors say nothing about this update.
-            serving = {
-                task.slot
-                for task in self._view.tasks_of_service(status.service.id)
-                if is_running(task)
-            }
+            serving = {task.slot for task in tasks if is_running(task)}
             return all(task.slot in serving or _has_no_node(task) for task in pending)
         return bool(pending) and all(map(_has_no_node, pending))
 
@@ -368,7 +375,7 @@ class DependencyChecker:
         on, condition = dependency.on, dependency.condition
         message = f"waiting for {on} {_NEEDS[condition]}"
         change, status = self._changes.get(on), self.service(on)
-        if self.is_waiting(on):
+        if self.is_waiting(on) or (condition is Condition.COMPLETED and on in self._due):
             return message
         if status is None and on in self._absent:
             return self._find_unmet_behind(on)
@@ -416,9 +423,10 @@ class DependencyChecker:
 
     def _is_met(self, status: ServiceView, condition: Condition, *, is_changed: bool) -> bool:
         if status.service.spec.mode.is_job:
-            if condition is Condition.COMPLETED:
-                return status.phase is Phase.COMPLETED
-            return status.phase is Phase.COMPLETED or status.running > 0
+            # A rollback restores a job without running it, and its earlier run may be unknown.
+            is_restored = status.service.latest_run is None and status.is_converged
+            is_started = condition is not Condition.COMPLETED and status.running > 0
+            return status.phase is Phase.COMPLETED or is_restored or is_started
         if condition is Condition.COMPLETED:
             return status.phase is Phase.COMPLETED
         if status.service.is_sleeping:
@@ -460,10 +468,11 @@ class DependencyChecker:
             )
             if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
-            if self.is_waiting(dependency.on):
-                continue  # Its status is that of the version that this update replaces.
+            if self.is_waiting(dependency.on) or dependency.on in self._due:
+                continue  # Its status is that of a version that is about to be replaced.
             if status is None or status.phase is Phase.REMOVING:
-                if dependency.on not in self._absent:
+                expected = {item.name for item in self._summary.services if item.is_waiting}
+                if dependency.on not in expected | self._absent:
                     return dependency.on, "it was removed"
                 continue
             if status.phase is Phase.GAVE_UP:
@@ -541,3 +550,232 @@ def _has_deadline(status: ServiceView) -> bool:
 
 def _problems(status: ServiceView) -> Text:
     return join_text("; ", map(problem_text, status.problems))
+
+
+class MonitorOverlap:
+    """The overlap of monitor periods at one point in a stack's update.
+
+    A dependency can still fail during its monitor period. A change may start then only if the
+    rollback that follows such a failure undoes it. Every other change waits for the monitor periods
+    of all of its dependencies, including the indirect ones. The deploy itself completes only after
+    the last monitor period, so everything that it prunes waits too.
+    """
+
+    def __init__(
+        self, view: View, stack: Stack, update: StackUpdate, specs: Mapping[str, ServiceSpec]
+    ) -> None:
+        self._view = view
+        self._stack = stack
+        self._update = update
+        self._specs = specs
+        self._changes = {change.name: change for change in update.services}
+
+    def may_follow(self, status: ServiceView) -> bool:
+        """Return whether only the monitor period of an update remains, and dependents may start.
+
+        A service that cannot be restored could stay down, and its dependents could then not be
+        restored either.
+        """
+        service, update = status.service, status.service.update
+        if update is None or not _is_updating(service) or update.failed_slots or service.holds:
+            return False
+        if update.policy.failure_action is FailureAction.CONTINUE or update.canary is not None:
+            return False
+        tasks = [task for task in self._view.tasks_of_service(service.id) if task.is_wanted]
+        return (
+            all(task.revision == service.task_revision and is_running(task) for task in tasks)
+            and len({task.slot for task in tasks}) >= max(status.desired, 1)
+            and self._rolls_back
+            and self._is_reversible(service.name)
+        )
+
+    def find_awaited(self, name: str, owners: Collection[str] = ()) -> str:
+        """Return a dependency whose monitor period a service's change must wait for, or "".
+
+        A service changes together with its `owners`.
+        """
+        unfinished = (self._monitored | self._upcoming).difference(owners)
+        if not (upstream := unfinished and unfinished & self._graph.find_dependencies(name)):
+            return ""
+        if not self._is_reversible(name):
+            # An unchanged service in between meets its condition before these periods even begin.
+            return min(upstream)
+        return "" if self._rolls_back else min(upstream & self._monitored, default="")
+
+    @cached_property
+    def _graph(self) -> DependencyGraph:
+        return DependencyGraph(self._stack.spec.dependencies)
+
+    @cached_property
+    def _monitored(self) -> frozenset[str]:
+        """The changed services that have had a healthy new task, and may still fail."""
+        services = (self._view.named(Service, name) for name in self._changes)
+        return frozenset(
+            service.name
+            for service in services
+            # A canary may stay undecided for days, and holds back only its own dependents.
+            if service is not None and _is_updating(service) and service.canary is None
+            if any(
+                task.revision == service.task_revision and task.healthy_at_ns is not None
+                for task in self._view.tasks_of_service(service.id)
+            )
+        )
+
+    @cached_property
+    def _upcoming(self) -> frozenset[str]:
+        """The existing services whose updates have not ended, including those that still wait.
+
+        A handover has its own order, in which a dependency may wait for its dependent.
+        """
+        if self._has_handover:
+            return frozenset()
+        services = (self._view.named(Service, name) for name in self._changes)
+        return frozenset(
+            service.name
+            for service in services
+            if service is not None and not service.spec.mode.is_job and service.canary is None
+            if self._changes[service.name].is_waiting or _is_updating(service)
+        )
+
+    @cached_property
+    def _has_handover(self) -> bool:
+        rows = self._view.all(Service)
+        return any(row.handover and row.stack_id == self._stack.id for row in rows)
+
+    @cached_property
+    def _rolls_back(self) -> bool:
+        """Whether a failure of any changed service is certain to roll the stack back."""
+        specs = (self._specs[name] for name in self._changes if name in self._specs)
+        return not (
+            self._update.base_revision is None
+            or self._update.keep_on_failure
+            or any(spec.update.failure_action is FailureAction.PAUSE for spec in specs)
+            # A handover can stop a service for good, or make a rollback impossible.
+            or self._has_handover
+        )
+
+    def _is_reversible(self, name: str) -> bool:
+        """Return whether restoring a service's spec undoes everything that its change does.
+
+        Only its tasks show whether a service runs once, or has a volume that its image declares.
+        """
+        change, service = self._changes.get(name), self._view.named(Service, name)
+        if change is None or change.before is None or service is None:
+            return False
+        tasks = tuple(self._view.tasks_of_service(service.id))
+        if not tasks or any(task.status.written_file for task in tasks):
+            return False
+        return not any(
+            spec.mode.is_job
+            or spec.task.run.pre_start
+            or has_writable_storage(spec, tasks)
+            or (_may_run_once(spec) and not self._has_kept_running(service, tasks))
+            for spec in (service.spec, self._specs.get(name, service.spec))
+        )
+
+    def _has_kept_running(self, service: Service, tasks: Collection[Task]) -> bool:
+        """Return whether a service ran until this update, and has never run to completion."""
+        if service.done_revision or any(task.status.state is TaskState.COMPLETE for task in tasks):
+            return False
+        return any(
+            task.healthy_at_ns is not None
+            and task.healthy_at_ns < self._update.started_at_ns
+            and task.status.state in (TaskState.RUNNING, TaskState.SHUTDOWN)
+            for task in tasks
+        )
+
+
+def _is_updating(service: Service) -> bool:
+    is_active = service.update is not None and service.update.state is UpdateState.UPDATING
+    return is_active and not (service.is_removing or service.is_stopped)
+
+
+def _may_run_once(spec: ServiceSpec) -> bool:
+    """Return whether a task of the spec may be done when it exits."""
+    return spec.may_complete or spec.task.restart.condition is not RestartCondition.ANY
+
+
+class GroupOrder:
+    """Which members of a stack's groups wait for each other in an update.
+
+    An owner's new task serves only together with its dependents, and may need their new versions.
+    The members of a group therefore get their specs at the same time, and nodes start each
+    dependent once its owners are healthy.
+    """
+
+    def __init__(self, view: View, stack: StackSpec, changed: Collection[str]) -> None:
+        self._view = view
+        self._stack = stack
+        self._changed = changed
+        self._groups = {name: g for g in find_groups(stack.services) for name in g.members}
+
+    def list_owners(self, name: str) -> tuple[str, ...]:
+        """Return the direct and indirect owners of a service."""
+        group = self._groups.get(name)
+        return () if group is None else group.find_owners(name)
+
+    def is_left_to_nodes(self, dependency: Dependency) -> bool:
+        """Return whether a dependency is on a member that is updated along with the service."""
+        if self._is_waived(dependency):
+            return True
+        owners = self.list_owners(dependency.service)
+        return dependency.on in owners and any(name in self._changed for name in owners)
+
+    def list_companions(self, name: str) -> list[str]:
+        """Return the changed members whose dependencies a service's change also waits for.
+
+        This excludes the members that may in turn wait for the group, unless they are its owners.
+        """
+        group, owners = self._groups.get(name), self.list_owners(name)
+        members = () if group is None else group.members
+        changed = (other for other in members if other != name and other in self._changed)
+        return [other for other in changed if other in owners or not self._awaits_group(other)]
+
+    def _awaits_group(self, name: str) -> bool:
+        group = self._groups[name]
+        members = {member: group.find_owners(member) for member in (name, *self.list_owners(name))}
+        return any(
+            item.on in group.owners or group.root in self._graph.find_dependencies(item.on)
+            for item in self._stack.dependencies
+            if item.service in members and item.on not in members[item.service]
+            if not self._is_waived(item)
+        )
+
+    def _is_waived(self, dependency: Dependency) -> bool:
+        """Return whether a member would wait for another one, whose new version it keeps from
+        getting a node with its current constraints.
+        """
+        group = self._groups.get(dependency.service)
+        if group is None or dependency.on not in group.owners or dependency.on not in self._changed:
+            return False
+        row = self._view.named(Service, dependency.service)
+        old = () if row is None else row.spec.task.placement.constraints
+        specs = (spec for spec in self._stack.services if spec.name in group.owners)
+        new = tuple(text for spec in specs for text in spec.task.placement.constraints)
+        if set(old) <= set(new):
+            return False
+        return not any(are_met((*old, *new), node) for node in self._view.all(Node))
+
+    @cached_property
+    def _graph(self) -> DependencyGraph:
+        """The dependencies, assuming that all members of a group wait for each other."""
+        edges = (
+            Dependency(service=service, on=on)
+            for name, group in self._groups.items()
+            for service, on in ((name, group.root), (group.root, name))
+        )
+        return DependencyGraph((*self._stack.dependencies, *edges))
+
+
+def list_displaced(view: View, service: Service, pruned: Iterable[str]) -> list[Service]:
+    """Return the pruned dependents that must stop once another member of their group changes.
+
+    They would follow their owner into its new namespaces, and keep the ports that the group's new
+    version listens on. A handover decides for itself when its predecessor stops.
+    """
+    names = set(pruned)
+    partners = list_partners(view, service) if names else []
+    leaving = [row for row in partners if row.name in names and not row.list_successors()]
+    needed = {owner for row in partners if row.name not in names for owner in owners_of(row.spec)}
+    needed.update(owners_of(service.spec))
+    return [row for row in leaving if owners_of(row.spec) and row.name not in needed]

@@ -1,0 +1,252 @@
+"""Determines the spec that a deploy or a manual rollback stores, and the services that it applies.
+
+A deploy may select some services. A rollback to an explicit target restores that whole revision,
+and a rollback without one undoes only the latest release.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Container, Iterable, Set
+from dataclasses import dataclass
+
+from skep.domain.base import ServiceId, replace
+from skep.domain.hostpaths import find_path_uses
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.partial_deploy import merge_services
+from skep.domain.project import contains, display
+from skep.domain.revisions import is_same_definition
+from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import Release
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_digest_of
+from skep.errors import CallError, Code, Rejected, relabel_field
+from skep.explain.stacks import no_rollback_target, rollback_command
+from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.features import check_converted
+from skep.manager.database.store.core.rejections import Rejection
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services import shipments
+from skep.manager.orchestration.services.revisions import next_stack_number
+from skep.manager.workloads.authorization.core import permissions
+from skep.manager.workloads.images.core.registry import with_digest
+from skep.manager.workloads.mounts.core.project_mounts import find_undecided
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.releases import undo
+
+_ITEM = re.compile(r"spec\.(?P<kind>service|network)s\[(?P<index>[0-9]+)\]")
+
+
+@dataclass(frozen=True)
+class DeployScope:
+    """What a deploy or a manual rollback changes."""
+
+    spec: StackSpec
+    is_checked: bool = True
+    """Whether the specs that it takes over from stored revisions have been authorized."""
+    written: frozenset[str] | None = None
+    """The services of `spec` to apply, or None for all. The others are left as they are."""
+    prunable: frozenset[str] | None = None
+    """The services that pruning removes unless `spec` has them, or None for all."""
+    restored: StackRevision | None = None
+    """For a rollback, the revision that it returns to."""
+    undone: tuple[Release, ...] = ()
+    """For a rollback, the releases that it undoes, latest first."""
+    kept: tuple[str, ...] = ()
+    """See `StackUpdate.kept`."""
+
+    def is_written(self, name: str) -> bool:
+        """Return whether a service of `spec` is applied."""
+        return self.written is None or name in self.written
+
+    def list_shipping(self, spec: StackSpec) -> list[ServiceSpec]:
+        """Return the applied services of `spec`, with the project files that they ship."""
+        specs = shipments.align(spec.services, self.restored)
+        return [service for service in specs if self.is_written(service.name)]
+
+    def list_pruned(
+        self, orphans: Iterable[str], pruning: Container[str], *, prune: bool
+    ) -> tuple[str, ...]:
+        """Return the services outside `spec` that this deploy, or an unfinished one, removes.
+
+        As in Compose, a deploy leaves the services of inactive profiles alone.
+        """
+        inactive = set(() if self.restored else self.spec.omitted)
+        return tuple(
+            name
+            for name in orphans
+            if name in pruning
+            or (prune and name not in inactive and (self.prunable is None or name in self.prunable))
+        )
+
+
+def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
+    """Return the scope of a request.
+
+    Raises:
+        CallError: The deploy would affect services that it must leave alone, or the rollback is
+            not allowed. See also `plan_undo`.
+    """
+    spec, stack = request.spec, tx.named(Stack, request.spec.name)
+    if request.partial:
+        selected = frozenset(service.name for service in request.spec.services)
+        is_checked = stack is None or any(row.is_checked for row in revisions_of(tx, stack)[:1])
+        return DeployScope(_whole_spec(tx, request), is_checked, selected)
+    if stack is None and (request.undo_from or request.rollback_token):
+        raise CallError(Code.NOT_FOUND, f"stack {request.spec.name!r} not found")
+    if stack is None or not request.rollback:
+        return DeployScope(spec)
+    if request.undo_from:
+        scope = plan_undo(tx, stack, request.undo_from)
+        unchecked = [] if scope.is_checked else [scope.spec]
+        for index, restored in enumerate(scope.spec.services):
+            # The specs are already pinned, but an image may have been deleted.
+            with_digest(tx, restored, f"spec.services[{index}]")
+    else:
+        target = _without_digests(spec)
+        rows = [row for row in revisions_of(tx, stack) if _without_digests(row.spec) == target]
+        rows.sort(key=lambda row: (row.number != request.rollback_to, row.spec != spec))
+        unchecked = [row.spec for row in rows if not row.is_checked]
+        undone = undo.list_later(tx, stack, rows[0]) if rows else ()
+        scope = DeployScope(spec, not unchecked, restored=rows[0] if rows else None, undone=undone)
+    if request.rollback_token not in ("", identify_rollback(tx, stack, scope)):
+        raise failed_precondition(
+            f"stack {stack.name!r} has changed since this rollback was planned; "
+            f"check its history, and try again: skep history -p {stack.name}"
+        )
+    for stored in unchecked:
+        _check_unchecked_jobs(tx, stack, stored)
+    return scope
+
+
+def identify_rollback(view: View, stack: Stack, scope: DeployScope) -> str:
+    """Return a token that changes with every new spec, and with the releases that are undone."""
+    state = stack.id, next_stack_number(view, stack), sorted(row.id for row in scope.undone)
+    return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
+
+
+def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
+    """Plan the default rollback of a stack that the caller has seen at `revision`.
+
+    Raises:
+        CallError: The stack has another revision, has nothing to roll back to, or the restored
+            services conflict with the others.
+    """
+    check_converted(stack)
+    if stack.revision != revision:
+        raise failed_precondition(
+            f"stack {stack.name!r} has changed from revision {revision} to {stack.revision}; "
+            f"check its history, and try again: skep history -p {stack.name}"
+        )
+    restoration = undo.restore_latest(view, stack)
+    if restoration is None:
+        raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, revisions_of(view, stack)))
+    if restoration.conflict:
+        raise failed_precondition(
+            f"revision {restoration.releases[0].number} cannot be undone on its own, because "
+            f"{restoration.conflict}; deploy the stack file with the changes that you want to "
+            "keep, or undo the other changes too: "
+            + rollback_command(stack.name, restoration.base.number)
+        )
+    names = frozenset(name for release in restoration.releases for name in release.list_names())
+    # A service that a user has removed since stays removed.
+    removed = {spec.name for spec in stack.spec.services if not view.named(Service, spec.name)}
+    return DeployScope(
+        spec=restoration.spec,
+        is_checked=restoration.is_checked,
+        # Starting only the changed services would leave them without their dependencies.
+        written=None if stack.is_down else names - removed,
+        prunable=names,
+        restored=restoration.base,
+        undone=restoration.releases,
+        kept=restoration.kept,
+    )
+
+
+def _without_digests(stack: StackSpec) -> StackSpec:
+    """Clear image digests. The manager overwrites them, so they cannot identify a revision."""
+    services = (with_digest_of(spec, RunSpec()) for spec in stack.services)
+    return replace(stack, services=tuple(services))
+
+
+def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) -> None:
+    """Reject a job spec that has never run and requires admin permissions.
+
+    An admin who rolls back to such a spec is not its author, so the admin's permissions do not
+    apply.
+
+    Raises:
+        CallError: The spec is not allowed for a deployer of the stack.
+    """
+    deployer = permissions.stack_deployer(stack.name)
+    for spec in (spec for spec in restored.services if spec.mode.is_job):
+        job = tx.named(Service, spec.name)
+        if job and not any(is_same_definition(row.spec, spec) for row in tx.revisions_of(job.id)):
+            permissions.check_service(tx, deployer, job, replace(job, spec=spec))
+        elif job is None and not spec.runs_on_deploy:
+            # The rollback recreates it, and no revision of the job shows what it has run.
+            new = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack.id)
+            permissions.check_service(tx, deployer, None, new)
+
+
+def _whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
+    """Return the spec that the stack will have after a partial deploy.
+
+    Raises:
+        CallError: The deploy would affect other services.
+    """
+    part = request.spec
+    stack = view.named(Stack, part.name)
+    is_preview = request.preview is not None or (stack is not None and stack.preview is not None)
+    if request.prune or request.rollback or is_preview:
+        raise failed_precondition(
+            "pruning, rollbacks and previews apply to the whole stack; do not select services"
+        )
+    if stack is None:
+        return merge_services(StackSpec(name=part.name), part, ())
+    names = {spec.name for spec in part.services}
+    existing = (row.name for row in view.all(Service) if row.stack_id == stack.id)
+    spec = merge_services(stack.spec, part, existing)
+    _reject_split_paths(view, spec, names)
+    return spec
+
+
+def renumber(error: Rejection, whole: StackSpec, part: StackSpec) -> Rejection:
+    """Make an error about a field of `whole` refer to the request, which has only `part`."""
+    field = error.details.get("field", "") if isinstance(error, CallError) else error.field
+    if (match := _ITEM.match(field)) is None:
+        return error
+    kind = match["kind"]
+    name = getattr(whole, f"{kind}s")[int(match["index"])].name
+    names = [item.name for item in getattr(part, f"{kind}s")]
+    new = f"spec.{kind}s[{names.index(name)}]{field[match.end() :]}" if name in names else ""
+    message = relabel_field(str(error), field, new or f"{kind} {name!r}")
+    if isinstance(error, CallError):
+        return CallError(error.code, message, {**error.details, "field": new})
+    return Rejected(message, field=new)
+
+
+def _reject_split_paths(view: View, spec: StackSpec, selected: Set[str]) -> None:
+    """Reject a new project path that may overlap a bind mount of a service that is not selected.
+
+    Docker clients send no project paths, so only that service's entry in the file can tell. A
+    new volume would take the place of the bind mount at the next deploy of the whole stack.
+    """
+    new = {mount.project.path for mount in find_undecided(view, spec) if mount.project}
+    related = [
+        local.path
+        for local in spec.local_paths
+        if any(contains(local.path, path) or contains(path, local.path) for path in new)
+    ]
+    for service in (item for item in spec.services if related and item.name not in selected):
+        for use in find_path_uses(service):
+            if not (use.is_bind and use.is_data) or (use.mount and use.mount.project):
+                continue
+            for path in related:
+                if path == "." or use.path.endswith(f"/{path.rpartition('../')[2]}"):
+                    raise failed_precondition(
+                        f"{display(path)} may be the bind mount {use.path} of {service.name}; "
+                        "include that service, or deploy the whole stack"
+                    )
