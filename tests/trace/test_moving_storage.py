@@ -29,7 +29,7 @@ from tests.trace.support.stage import Stage
 __all__ = ["stage"]
 
 # Seeds that have found bugs. They depend on the weights.
-_REGRESSIONS = (76, 206, 310, 372, 2177, 2450)
+_REGRESSIONS = (76, 206, 310, 372, 2177, 2262, 2450)
 NEEDS_WEB = (after("db", "web", Condition.HEALTHY),)
 
 

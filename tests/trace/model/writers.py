@@ -181,6 +181,9 @@ class Run:
         def behave(task: Task, state: TaskState | None) -> TaskState | None:
             return None if task.service_name in stalled else self._behave(task, state)
 
+        # A real store allocates and releases ports in the command that changes the spec.
+        while self._stage.step("allocator"):
+            pass
         for _ in range(rounds):
             self._stage.settle()
             while self._stage.work(behave):
