@@ -330,3 +330,15 @@ def test_moving_task_can_be_restarted(stage: Stage, by_name: bool) -> None:
     wait(stage, 30)
     assert count(stage).total() == 2
     assert move.task_id not in {task.id for task in stage.tasks() if task.is_wanted}
+
+
+def test_task_is_not_moved_until_its_predecessor_has_exited(stage: Stage) -> None:
+    crowd(stage, spec("web", replicas=2, update=UpdatePolicy(parallelism=2)))
+    stage.set_availability("n1", Availability.DRAIN)
+    stage.settle()
+    wait(stage, 3, lambda task, to: to if task.is_wanted else None)
+    stage.set_availability("n1", Availability.ACTIVE)
+    assert count(stage) == {"new": 2}
+    assert not plan(stage)
+    stage.run()
+    assert rebalance(stage).moved == 1

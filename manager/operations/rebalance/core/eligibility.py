@@ -83,6 +83,8 @@ def _find_in_status(view: View, snapshot: Snapshot) -> str:
     is_retaining = is_single_replica(service.spec) and may_retain_anonymous_volumes(service.spec)
     if is_retaining and any(task.status.volumes for task in tasks):
         return "its image has volumes that are not recorded yet"
+    if any(map(snapshot.blockers, tasks)):
+        return "its previous tasks are still stopping"
     is_ready = all(is_up_to_date(snapshot, task) for task in tasks)
     is_complete = len(tasks) == len({task.slot for task in tasks}) == service.spec.replicas
     return "" if is_ready and is_complete else "not all of its replicas are ready"
