@@ -160,10 +160,13 @@ class StorageReader:
         created = {
             row.path for row in host_paths_of(self._view, service, (spec,)) if row.may_create
         }
+        is_together = bool(named) and not is_spread(scaled, specs)
+        left = [item for item in named if is_together and self._is_left_behind(item, service)]
         mounts = tuple(
-            (storage, not is_spread(scaled, specs) and self._is_common(storage, service))
+            (storage, storage in left or (is_together and self._is_common(storage, service)))
             for storage in named
             if _affects_placement(storage, spec, shared)
+            or storage in left
             or (storage.name in created and spec.mode.is_counted)
         )
         group = None
@@ -204,6 +207,17 @@ class StorageReader:
         users = (self._view.named(Service, name) for name in other_services)
         return any(user is not None and not (user.is_removing or user.heirs) for user in users)
 
+    def _is_left_behind(self, storage: Storage, service: Service) -> bool:
+        """Return whether a read-only host path has data whose writers have all left the stack."""
+        if storage.kind is not StorageKind.BIND or storage.is_writable or not service.stack_id:
+            return False
+        stack = stack_name(self._view, service)
+        rows = (row for row in self._paths if row.stack == stack and storage.may_reach(row.name))
+        writers = {
+            at.service_name for row in rows for at in row.ledger.bound if not at.is_read_only
+        }
+        return bool(writers) and writers.isdisjoint(spec.name for spec in self._stack_of(service))
+
     def _stack_of(self, service: Service) -> tuple[ServiceSpec, ...]:
         """Return the specs in the service's stack, including services waiting on dependencies."""
         stack = None if service.stack_id is None else self._view.get(Stack, service.stack_id)
@@ -212,6 +226,10 @@ class StorageReader:
     @functools.cached_property
     def _nodes(self) -> Sequence[Node]:
         return tuple(self._view.all(Node))
+
+    @functools.cached_property
+    def _paths(self) -> Sequence[Volume]:
+        return [volume for volume in self._view.all(Volume) if volume.is_bind]
 
     @functools.cached_property
     def _anonymous_volumes(self) -> Sequence[Volume]:

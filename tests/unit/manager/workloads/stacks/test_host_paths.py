@@ -423,3 +423,18 @@ def test_deployer_on_a_node_is_warned_about_a_copy() -> None:
     for identity, count in (("b3:1:2", 1), ("laptop:1:2", 0)):
         request = project_request(cluster, identity)
         assert len(describe_copies(cluster.tables, request, NO_SURVEY)) == count
+
+
+@pytest.mark.parametrize("path", ["/srv/db", "/srv/db/exports"])
+def test_reader_stays_with_the_files_of_a_removed_writer(path: str) -> None:
+    cluster, reader = Cluster(), mounting(bind(path, is_read_only=True), name="reader")
+    cluster.submit(cluster.request(mounting(bind("/srv/db")), reader), NO_SURVEY)
+    first = cluster.start()
+    assert cluster.start("reader") == first
+    cluster.forget("db")
+    cluster.submit(cluster.request(reader), NO_SURVEY)
+    assert cluster.start("reader") == first
+    cluster.transact(
+        lambda tx: tx.update(docker_node(first or "", availability=Availability.DRAIN))
+    )
+    assert cluster.start("reader") is None
