@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import replace
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.planning import PlannedChange
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
@@ -449,3 +449,22 @@ def test_broken_version_has_no_deadline_while_its_fix_waits(stage: Stage) -> Non
     stage.advance(3600.0)
     run(stage)
     assert stack_update(stage).state is UpdateState.COMPLETED
+
+
+@pytest.mark.parametrize("crashes_again", [False, True])
+def test_deadline_lets_a_task_end_its_restart_loop(stage: Stage, crashes_again: bool) -> None:
+    web = service("web", update=UpdatePolicy(healthy_deadline_ns=20 * SECOND_NS))
+    stage.deploy(StackSpec(name="shop", services=(web,)))
+    run(stage, 60)
+    stage.advance(600.0)
+    for _ in range(4):
+        run(stage, 60)
+        stage.fail("web.1")
+    stage.deploy(StackSpec(name="shop", services=(replace(web, replicas=2),)))
+    run(stage, 60)
+    assert stack_update(stage).state is UpdateState.UPDATING
+    if crashes_again:
+        stage.fail("web.1")
+    run(stage, 2 if crashes_again else 60)
+    state = stack_update(stage).state
+    assert state.is_rollback if crashes_again else state is UpdateState.COMPLETED

@@ -49,6 +49,8 @@ _NEEDS = {
 LOOP_LIMIT_NS = 60 * SECOND_NS
 # Most processes that cannot start at all exit sooner than this.
 MIN_READY_NS = SECOND_NS
+# Time for the orchestrator to record that a restart loop has ended.
+_STEADY_MARGIN_NS = 5 * SECOND_NS
 _FAILED = (Phase.PAUSED, Phase.ROLLING_BACK, Phase.ROLLED_BACK, Phase.ROLLBACK_PAUSED)
 
 
@@ -519,7 +521,15 @@ class DependencyChecker:
             item.task.run.start_bound_ns + item.update.healthy_deadline_ns
             for item in (spec, *(self.specs[name] for name in names))
         )
-        return self._timeline.add(since_ns, timeout_ns)
+        deadline_ns = self._timeline.add(since_ns, timeout_ns)
+        # A task that became healthy in time may need longer to show that a restart loop has ended.
+        steady_at_ns = (
+            self._timeline.add(task.healthy_at_ns, task.steady_after_ns + _STEADY_MARGIN_NS)
+            for task in self._view.tasks_of_service(status.service.id)
+            if task.steady_after_ns and is_running(task)
+            if task.healthy_at_ns is not None and task.healthy_at_ns < deadline_ns
+        )
+        return max((deadline_ns, *steady_at_ns))
 
 
 def _down_since_ns(task: Task) -> int:
