@@ -114,7 +114,8 @@ class Processes:
             else:
                 text = as_process(text, self._directory)
             (self._directory / name).write_text(text)
-        words = ["stack", "deploy", "--quiet", NAME]
+        # Each case mounts another directory at the same target.
+        words = ["stack", "deploy", "--quiet", "--accept-new-storage", NAME]
         for name in names or ("compose.yaml",):
             words += ["-c", str(self._directory / name)]
         words += ["--prune"] * prune + ["--keep"] * keep

@@ -104,7 +104,7 @@ def _check_releases(site: Site, more: dict[str, object]) -> None:
 def _check_volume_removal(site: Site, volume: dict[str, object]) -> None:
     """Remove a volume, and with it the container of a task that is still in the history."""
     site.deploy(old=("echo before; exec sleep 999", volume))
-    site.deploy(old=("echo after; exec sleep 999", {}))
+    site.deploy("--accept-new-storage", old=("echo after; exec sleep 999", {}))
     site.cluster.skep("volume", "rm", "--force", "shop_data", within_s=WITHIN_S)
     site.wait_for("old", ["before"])
     assert site.show("old") == ["before", "after"]
