@@ -53,7 +53,7 @@ REGRESSIONS = {
 # Each rule has the code to replace, its replacement, and a seed that notices.
 ABLATIONS: dict[str, tuple[object, str, object, int]] = {
     "releases are independent": (opening.DeployOpening, "_touches", lambda *_: True, 14),
-    "the newest request wins": (opening.DeployOpening, "_touches", lambda *_: False, 9),
+    "the latest request wins": (opening.DeployOpening, "_touches", lambda *_: False, 9),
     "an update joins an unfinished deploy": (opening, "_join", lambda *args, **_: args[3], 18),
     "a finished service leaves its release": (opening, "_detach", lambda *_: None, 14),
     "what is committed separately can be undone": (

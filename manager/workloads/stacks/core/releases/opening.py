@@ -1,6 +1,6 @@
 """Opens the release of a request, so that each service belongs to at most one open release.
 
-The newest request wins. If it changes a service that an open release has not finished, the two
+The latest request wins. If it changes a service that an open release has not finished, the two
 become one release, which keeps the earlier specs from before. Any other service that it changes is
 first committed separately, and the rest of that release continues on its own.
 """
