@@ -861,7 +861,7 @@ class TaskMachine:
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests and the simulator call this after every step."""
-        history = "\n".join(self.history)
+        history = self.history
         assert not (self.is_finished and self._calls.busy - {Call.STOP, Call.REMOVE}), history
         assert not (self.is_forgotten and self._calls.busy), history
         # A call must be pending unless the task is finished or waiting for the managers (READY).

@@ -70,7 +70,7 @@ class DeviceModel:
         for worker, count in zip(cluster.workers, cards, strict=True):
             self.plug(worker, count)
             worker.host.on_start = partial(self._check_start, worker, worker.host.on_start)
-        cluster.world.always(self._check_leader)
+        cluster.after_commits(self._check_leader)
 
     def plug(self, worker: Worker, count: int, *missing: int) -> None:
         """Set the number of cards of a machine, and which of them are missing."""

@@ -133,6 +133,7 @@ class SimCluster:
         self._rounds = 0
         self._checked_at = 0.0
         self._acknowledged: list[int] = []
+        self._applied = 0
         world.always(self._check)
         # A restored cluster gets a new checker.
         world.final_checks.append(lambda: self.checker.operations.check_ended())
@@ -160,6 +161,20 @@ class SimCluster:
             for name, node in self.managers.items()
             if processes[name].is_up and self._lives[name] == processes[name].lives
         ]
+
+    def after_commits(self, check: Callable[[], None]) -> None:
+        """Like `World.always`, but call `check` only if there is a leader whose store may have
+        changed.
+        """
+        checked = 0
+
+        def check_if_changed() -> None:
+            nonlocal checked
+            if checked != self._applied and self.leader() is not None:
+                checked = self._applied
+                check()
+
+        self.world.always(check_if_changed)
 
     def isolate(self, machine: str) -> None:
         """Cut all links between a machine and the rest of the cluster."""
@@ -226,6 +241,7 @@ class SimCluster:
         def checked_apply(index: int, command: bytes) -> object:
             checker.applying(name, index, command)
             seen.clear()
+            self._applied += 1
             result = apply(index, command)
             checker.applied(name, index, seen, store.tables)
             return result

@@ -315,7 +315,7 @@ async def run_git(stage: Stage) -> None:
             await asyncio.sleep(rng.uniform(0.0, 2.0))
 
     await team.start()
-    stage.world.always(team.check)
+    stage.cluster.after_commits(team.check)
     await stage.repeat(act, rng, 3.0)
     for step in ("recovery", "good", "request"):
         await team.act(step)

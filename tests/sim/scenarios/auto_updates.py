@@ -102,7 +102,7 @@ def attach_checker(cluster: SimCluster) -> None:
         if (leader := cluster.leader()) and (stack := _get_stack(cluster)):
             checker.check(leader.store.tables, stack)
 
-    cluster.world.always(check)
+    cluster.after_commits(check)
 
 
 def _get_stack(cluster: SimCluster) -> Stack | None:

@@ -143,7 +143,7 @@ async def following(world: World) -> None:
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
         cluster = SimCluster(world, workers=1)
         _, team = await _start(cluster, git := FakeRepositories(patch))
-        world.always(team.check)
+        cluster.after_commits(team.check)
         for step in (step for steps in rng.sample(EPISODES, len(EPISODES)) for step in steps):
             await team.act(step)
             await team.request_poll()
