@@ -81,7 +81,9 @@ class DataChecker:
         self._generations = itertools.count(1)
         self._services: dict[ServiceId, _History] = {}
         self._created_at: dict[TaskId, int] = {}
+        self._placed_at: dict[TaskId, int] = {}
         self._lost_at: dict[str, int] = {}
+        self._given_up_at: dict[str, int] = {}
         self._original_names: dict[str, str] = {}
         self._movable: set[tuple[str, str]] = set()
         self._written: dict[_Holder, tuple[Directory, int]] = {}
@@ -116,6 +118,8 @@ class DataChecker:
             match row:
                 case Task():
                     self._created_at.setdefault(row.id, self._now)
+                    if row.node_id is not None:
+                        self._placed_at.setdefault(row.id, self._now)
                 case Service():
                     self._follow_service(row, tables)
                 case Node() if is_gone or row.state is NodeState.DOWN:
@@ -159,6 +163,7 @@ class DataChecker:
 
     def _give_up(self, name: str) -> None:
         self.on_discard(name)
+        self._given_up_at[name] = self._now
         self._written = {key: at for key, at in self._written.items() if at[0].name != name}
         self._filled = {key: at for key, at in self._filled.items() if at[0].name != name}
 
@@ -196,6 +201,15 @@ class DataChecker:
         for service in sorted(set(needed.values())):
             self.fail(service, f"{LAST_COPY}: {directory} had the only copy of data of {service}")
 
+    def is_given_up(self, process: Process, directory: Directory) -> bool:
+        """Return whether a process on a lost machine uses data that the operator has given up.
+
+        Nothing can stop that process, and its further writes are given up with the earlier ones.
+        """
+        lost_at = self._lost_at.get(process.machine, 0)
+        given_up_at = self._given_up_at.get(directory.name, 0)
+        return self._placed_at.get(process.task.id, math.inf) < min(lost_at, given_up_at)
+
     def write(self, process: Process, *, is_single: bool) -> None:
         """Simulate writes that the process's successors must find.
 
@@ -203,6 +217,8 @@ class DataChecker:
         """
         spec = process.assignment.spec
         for mounted in process.writable:
+            if self.is_given_up(process, mounted.directory):
+                continue
             written = mounted.directory, next(self._generations)
             mounted.directory.generations.add(written[1])
             if not spec.mode.is_counted or self._is_movable(process, mounted):
@@ -219,6 +235,8 @@ class DataChecker:
     def _check_data(self, process: Process, mounted: Mounted, *, is_single: bool) -> None:
         """Check that a task sees its slot's last write, or for a reader, its stack's last write."""
         if self._is_scratch(process, mounted) or self._is_movable(process, mounted):
+            return
+        if self.is_given_up(process, mounted.directory):
             return
         expected = self._written.get(self._holder(process, mounted, process.task.slot))
         if is_single:

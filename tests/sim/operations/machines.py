@@ -161,15 +161,19 @@ class Machines:
             self._write(process)
         self._world.after(WRITE_INTERVAL_S, self._write_periodically)
 
-    def _is_first_replica(self, process: Process) -> bool:
-        task = process.task
-        return task.slot == 1 and task.origin is None and not self.is_foreign(task.service_name)
+    def _list_tracked(self, process: Process) -> list[Directory]:
+        """Return the directories of a first replica, unless the operator has given them up."""
+        task, data = process.task, self._cluster.checker.data
+        if task.slot != 1 or task.origin is not None or self.is_foreign(task.service_name):
+            return []
+        directories = (mounted.directory for mounted in process.mounts)
+        return [directory for directory in directories if not data.is_given_up(process, directory)]
 
     def _write(self, process: Process) -> None:
-        if process.mounts and self._is_first_replica(process):
+        if directories := self._list_tracked(process):
             is_single = process.task.service_name not in self.is_shared
             self._cluster.checker.data.write(process, is_single=is_single)
-            for directory in (mounted.directory for mounted in process.mounts):
+            for directory in directories:
                 self.homes[directory.name] = directory
                 self._discarded.discard(directory.name)
                 self._last_write[directory.name] = max(directory.generations)
@@ -183,8 +187,8 @@ class Machines:
     ) -> None:
         task = assignment.task
         process = Process(worker.name, assignment, worker.volumes.list_mounts(task.id))
-        for mounted in process.mounts if self._is_first_replica(process) else ():
-            if not self.has_current_data(mounted.directory):
+        for directory in self._list_tracked(process):
+            if not self.has_current_data(directory):
                 self._world.problem(f"violation: {task.name} {WITHOUT_DATA} on {worker.name}")
         on_start(assignment, files)
         self.starts[task.id] = worker.name
