@@ -20,6 +20,7 @@ from skep.domain.rows.ledger import Location
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import BIND
 from skep.domain.storage import (
@@ -69,11 +70,18 @@ class ServiceStorage:
             volumes=(*self._uses(task), *anonymous),
             group=self.group,
             mates=self.mates,
-            inherits_data=is_single and (task.slot == 1 or task.origin is not None),
+            inherits_data=is_single
+            and (task.slot in (1, self._first_slot) or task.origin is not None),
             retains_volumes=bool(retained)
             or (is_single and may_retain_anonymous_volumes(self.spec)),
             retained=pairs((target, row.name) for target, row in retained.items()),
         )
+
+    @functools.cached_property
+    def _first_slot(self) -> int:
+        tasks = self.view.tasks_of_service(self.service.id)
+        slots = (task.slot for task in tasks if task.desired_state is not DesiredState.REMOVE)
+        return min(slots, default=1)
 
     def _uses(self, task: Task) -> Iterator[VolumeUse]:
         for storage, is_common in self.mounts:

@@ -82,8 +82,8 @@ class TaskRequirements(Struct, frozen=True):
     mates: frozenset[str] = frozenset()
     """For a task with storage, the names of the services that share namespaces with its service."""
     inherits_data: bool = False
-    """Whether the task may continue with another slot's data. A single replica restarts as slot 1
-    after scaling to zero, regardless of its previous slot number.
+    """Whether the task may continue with another slot's data. A single replica's slot number can
+    change, as when it is scaled to zero, or scaled up and down while it does not mount the data.
     """
     retains_volumes: bool = False
     """Becomes `Task.retains_volumes` when the task is placed."""

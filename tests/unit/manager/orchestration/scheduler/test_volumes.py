@@ -12,7 +12,7 @@ from skep.domain.project import PROJECT_ATTRIBUTE, UNPRIVILEGED
 from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, TaskStatus, Volume
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Placement, ServiceMode
 from skep.domain.spec.storage import Mount, MountKind, ProjectMount
 from skep.domain.volumes import is_node_local
@@ -197,6 +197,13 @@ def test_other_slots_are_placed_freely_and_get_their_own_locations() -> None:
     assert {slot for _, slot, _ in result.volumes["data"]} == {1, 2, 3}
 
 
+def test_single_replica_returns_to_its_data_under_another_slot_number() -> None:
+    """A service can lose its first slot in a scale-down while it does not mount the volume."""
+    data = placed_at("data", ("web", 1, "n2"))
+    db, removed = web(volume_mount()), replace(waiting("old"), desired_state=DesiredState.REMOVE)
+    assert SchedulerPass(*NODES, db, data, removed, waiting("a", 3)).placements["a"] == "n2"
+
+
 def test_replicas_share_the_volume_of_a_relative_mount() -> None:
     mount = volume_mount(project=ProjectMount(path="data", root="data"))
     attributes = ((PROJECT_ATTRIBUTE, UNPRIVILEGED),)
@@ -332,9 +339,8 @@ def test_task_waits_for_lost_volume_until_user_intervenes() -> None:
         "b": explanation
     }
     # Other slots of the service have separate volumes.
-    assert SchedulerPass(*NODES, web(volume_mount()), volume, waiting("c", slot=2)).placements == {
-        "c": "n1"
-    }
+    result = SchedulerPass(*NODES, web(volume_mount()), volume, waiting("a"), waiting("c", slot=2))
+    assert result.placements == {"a": explanation, "c": "n1"}
     assert SchedulerPass(
         *NODES, web(volume_mount(is_movable=True)), volume, waiting("a")
     ).placements == {"a": "n1"}
