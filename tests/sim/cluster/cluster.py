@@ -107,7 +107,7 @@ class SimCluster:
         self.starts: Counter[str] = Counter()
         # While a manager starts, `managers` still has its previous incarnation.
         self._lives: dict[str, int] = {}
-        self._is_calm = is_calm
+        self.is_calm = is_calm
         self._settings = settings
         self._authority = authority
         self._names = [f"m{number}" for number in range(1, managers + 1)]
@@ -347,7 +347,7 @@ class SimCluster:
 
     def _report_if_calm(self, what: str, details: str) -> None:
         """Report a problem that is tolerated only when faults are injected."""
-        if self._is_calm:
+        if self.is_calm:
             self.world.problem(f"{what}: {details}")
 
     def _check_overlap(self, worker: Worker, new: Task) -> None:

@@ -296,6 +296,11 @@ async def run_images(stage: Stage) -> None:
     await client.services.scale(auto_updates.WEB, 2)
     await stage.repeat(act, rng, 12.0)
     registry.push(auto_updates.FIXED)
+    await stacks.wait_for_update(stage.world, cluster, auto_updates.STACK)
+    stack = read_tables(cluster).named(Stack, auto_updates.STACK)
+    if not cluster.is_calm and stack and stack.update and stack.update.state.is_paused:
+        # A fault has failed a rollback too. Image updates leave the next decision to a user.
+        await auto_updates.start_deploy(client, next(numbers), watch_s=10)
     await stage.world.eventually(
         "the fix is released",
         partial(auto_updates.is_fixed, cluster),
