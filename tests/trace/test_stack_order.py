@@ -145,6 +145,18 @@ def test_failed_first_deploy_keeps_running_services(stage: Stage) -> None:
     assert stack_update(stage).state is UpdateState.COMPLETED
 
 
+def test_minimum_uptime_of_a_new_service_includes_its_first_checks(stage: Stage) -> None:
+    stage.start_bound_ns = 10 * SECOND_NS
+    stage.deploy(StackSpec(name="shop", services=(service("web", "1"),)))
+    stage.settle()
+    stage.work(lambda *_: TaskState.STARTING)
+    stage.advance(0.7)
+    stage.run()
+    assert stack_update(stage).state is UpdateState.UPDATING
+    stage.advance(0.3)
+    assert stack_update(stage).state is UpdateState.COMPLETED
+
+
 def test_unchanged_deploy_does_not_rerun_job(stage: Stage) -> None:
     deploy_shop(stage)
     tasks = {task.id for task in stage.tasks("migrate")}

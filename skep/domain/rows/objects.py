@@ -671,6 +671,8 @@ class Task(Object, frozen=True, kw_only=True):
     """The devices that the scheduler chose together with the node."""
     stop_cause: str = ""
     """Why the managers stopped the task, for display only. Managers of 0.4.0 do not record it."""
+    check_started_at_ns: int | None = None
+    """When the leader recorded that the task's process was awaiting its first successful check."""
 
     @property
     def stop_check_result(self) -> StopCheckResult | None:

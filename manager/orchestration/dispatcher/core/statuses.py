@@ -17,6 +17,7 @@ from skep.domain.members import budget_of
 from skep.domain.messages.session import TaskReport
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.busy_stops import BusyStops
+from skep.domain.rows.listening import Listening
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_transition, order
@@ -144,7 +145,7 @@ def as_orphaned(task: Task, reason: str, now_ns: int) -> Task:
 
 
 def _with_timestamps(task: Task, now_ns: int) -> Task:
-    """Set a task's first-healthy, first-unhealthy and finish timestamps.
+    """Set a task's first-check, first-healthy, first-unhealthy and finish timestamps.
 
     A task that is first reported healthy in its terminal status counts as never having been
     healthy.
@@ -154,6 +155,9 @@ def _with_timestamps(task: Task, now_ns: int) -> Task:
         # A terminated task stays marked as lost. It did not fail, so it does not count as an
         # attempt.
         task = replace(task, lost_at_ns=None, is_paced=False)
+    is_checked = status.start_bound_ns and status.listening is not Listening.AWAITED
+    if is_checked and task.check_started_at_ns is None:
+        task = replace(task, check_started_at_ns=now_ns)
     if status.state is TaskState.RUNNING and status.is_healthy and task.healthy_at_ns is None:
         return replace(task, healthy_at_ns=now_ns)
     if status.is_up and not status.is_healthy and task.unhealthy_at_ns is None:

@@ -216,7 +216,9 @@ class DependencyChecker:
         name = status.service.name
         if name not in self._stable_at_ns:
             tasks = self._view.tasks_of_service(status.service.id)
-            since_ns = [task.healthy_at_ns or 0 for task in tasks if not task.is_terminal]
+            since_ns = [
+                t.check_started_at_ns or t.healthy_at_ns or 0 for t in tasks if not t.is_terminal
+            ]
             self._stable_at_ns[name] = (
                 self._timeline.add(max(since_ns), MIN_READY_NS) if since_ns else 0
             )
