@@ -124,7 +124,8 @@ def describe_watch(stack: Stack, now_ns: int) -> str:
     watch = stack.active_watch
     if watch is None or not watch.can_act:
         return ""
-    return f"watching for crash loops for {format_duration(max(watch.ends_at_ns - now_ns, 0))}"
+    left_ns = watch.ends_at_ns - now_ns
+    return "watching for crash loops" + (f" for {format_duration(left_ns)}" if left_ns > 0 else "")
 
 
 def watch_findings(stack: Stack, now_ns: int) -> list[Observation]:

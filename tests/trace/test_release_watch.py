@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS, ClusterId, replace
 from skep.domain.messages.control import RollbackServiceRequest, RunJobRequest
 from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.options.option import with_value
@@ -34,6 +34,9 @@ from skep.domain.spec.service import (
 from skep.errors import Rejected
 from skep.manager.api.control.core.jobs import run_job
 from skep.manager.api.control.core.services import rollback_service
+from skep.manager.database.store.core.restore import build_restored_database
+from skep.manager.database.store.core.snapshot import snapshot_chunks
+from skep.manager.database.store.core.timeline import record_jump
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.stack_revisions import (
     TEXT_LIMIT,
@@ -494,3 +497,31 @@ def test_rollback_skips_a_release_whose_service_was_rolled_back(stage: Stage) ->
     run(stage)
     deploy(stage, service("web", 3))
     assert roll_back(stage) == 1
+
+
+def jump_clock(stage: Stage) -> None:
+    expected_ns = stage.store.wall_ns
+    stage.clock.wall_offset_s += 3600
+    stage.store.commit(lambda tx: record_jump(tx, expected_ns))
+    stage.lead()
+
+
+def test_clock_jumps_shorten_neither_a_watch_nor_its_confirmation(stage: Stage) -> None:
+    release(stage, web={"restart": RestartPolicy(max_attempts=1)})
+    jump_clock(stage)
+    for seconds in (20, 2):
+        stage.fail("web.1")
+        run(stage, seconds)
+    jump_clock(stage)
+    run(stage, 4)
+    assert version(stage) == 2
+    run(stage, 12)
+    assert version(stage) == 1
+
+
+def test_restoring_the_cluster_ends_a_watch(stage: Stage) -> None:
+    release(stage)
+    old, restored = stage.store.database, Stage(1)
+    restored.load(snapshot_chunks(build_restored_database(old, ClusterId("c2"), 64, old.wall_ns)))
+    restored.settle()
+    assert restored.stack().active_watch is None

@@ -23,6 +23,8 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.pool import StoragePool
+from skep.domain.rows.releases import Release
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import FIRST_ADMIN, User, UserRole
 from skep.manager.database.raft.core.model import RECOVERY_BUMP
 from skep.manager.database.store.core.command import Database
@@ -96,6 +98,10 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
             return replace(_pause_canary(row), holds=(), restored_memory_bytes=memory_bytes)
         case Volume():
             return replace(row, lock=None)
+        case Release() | Stack() if row.watch is not None:
+            # Crashes in a cluster that is being rebuilt say nothing about a release.
+            watch = replace(row.watch, ends_at_ns=row.watch.started_at_ns, suspect="")
+            return replace(row, watch=watch)
     return row
 
 

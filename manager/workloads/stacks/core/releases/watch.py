@@ -25,6 +25,7 @@ from skep.domain.tasktext import Text
 from skep.explain.text import join_names
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher, runs_of
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
@@ -97,10 +98,8 @@ def check(tx: Transaction, stack: Stack, release: Release) -> int | None:
     """Check a watched release for crash loops, and return the time at which to check it again."""
     watch = release.watch
     assert watch is not None, release.id
-    # A watch can be long overdue, for example in a cluster that was restored from a backup.
-    if tx.now_ns > watch.ends_at_ns + 2 * MAX_CONFIRMATION_NS:
-        records.save(tx, records.as_committed(release, tx.now_ns))
-        return None
+    timeline = read_timeline(tx)
+    ends_at_ns = timeline.add(watch.started_at_ns, watch.ends_at_ns - watch.started_at_ns)
     own = {spec.name for spec in stack.spec.services}
 
     def get_service(name: str) -> Service | None:
@@ -115,18 +114,18 @@ def check(tx: Transaction, stack: Stack, release: Release) -> int | None:
         tx.tasks_of_service,
         lambda node_id: tx.get(Node, node_id),
     )
-    is_over = tx.now_ns >= watch.ends_at_ns
+    is_over = tx.now_ns >= ends_at_ns
     candidates = (watch.suspect,) if is_over else (watch.suspect, *watch.services)
     for name in (name for name in dict.fromkeys(candidates) if name in watch.services):
         service = tx.named(Service, name)
         if service is None or not (reason := _describe_loop(tx, finder, service)):
             continue
+        delay_ns = _confirmation_ns(finder, service)
         if name != watch.suspect:
-            due_ns = tx.now_ns + _confirmation_ns(finder, service)
-            _save(tx, release, suspect=name, confirms_at_ns=due_ns)
+            _save(tx, release, suspect=name, confirms_at_ns=tx.now_ns + delay_ns)
+            return tx.now_ns + delay_ns
+        if tx.now_ns < (due_ns := timeline.add(watch.confirms_at_ns - delay_ns, delay_ns)):
             return due_ns
-        if tx.now_ns < watch.confirms_at_ns:
-            return watch.confirms_at_ns
         watch = replace(watch, suspect="", confirms_at_ns=0, failure=reason)
         _apply_failure_action(tx, stack, replace(release, watch=watch), service, reason)
         return None
@@ -134,7 +133,7 @@ def check(tx: Transaction, stack: Stack, release: Release) -> int | None:
         records.save(tx, records.as_committed(release, tx.now_ns))
         return None
     _save(tx, release, suspect="", confirms_at_ns=0)
-    return watch.ends_at_ns
+    return ends_at_ns
 
 
 def _describe_loop(view: View, finder: CrashFinder, service: Service) -> Text:
