@@ -216,7 +216,7 @@ class StorageReader:
         return any(user is not None and not (user.is_removing or user.heirs) for user in users)
 
     def _is_left_behind(self, storage: Storage, service: Service) -> bool:
-        """Return whether a read-only host path has data whose writers have all left the stack."""
+        """Return whether a read-only host path has data that its writers no longer write."""
         if storage.kind is not StorageKind.BIND or storage.is_writable or not service.stack_id:
             return False
         stack = stack_name(self._view, service)
@@ -224,7 +224,9 @@ class StorageReader:
         writers = {
             at.service_name for row in rows for at in row.ledger.bound if not at.is_read_only
         }
-        return bool(writers) and writers.isdisjoint(spec.name for spec in self._stack_of(service))
+        specs = (spec for spec in self._stack_of(service) if spec.name in writers)
+        written = (item for spec in specs for item in storage_of(spec) if item.is_writable)
+        return bool(writers) and not any(map(storage.overlaps, written))
 
     def _stack_of(self, service: Service) -> tuple[ServiceSpec, ...]:
         """Return the specs in the service's stack, including services waiting on dependencies."""

@@ -426,13 +426,21 @@ def test_deployer_on_a_node_is_warned_about_a_copy() -> None:
 
 
 @pytest.mark.parametrize("path", ["/srv/db", "/srv/db/exports"])
-def test_reader_stays_with_the_files_of_a_removed_writer(path: str) -> None:
+@pytest.mark.parametrize(
+    "rest", [(), (mounting(),), (mounting(bind("/srv/db", is_read_only=True)),)]
+)
+def test_reader_stays_with_the_files_of_a_former_writer(
+    path: str, rest: tuple[ServiceSpec, ...]
+) -> None:
     cluster, reader = Cluster(), mounting(bind(path, is_read_only=True), name="reader")
     cluster.submit(cluster.request(mounting(bind("/srv/db")), reader), NO_SURVEY)
     first = cluster.start()
     assert cluster.start("reader") == first
-    cluster.forget("db")
-    cluster.submit(cluster.request(reader), NO_SURVEY)
+    if not rest:
+        cluster.forget("db")
+    cluster.submit(replace(cluster.request(reader, *rest), accept_new_storage=True), NO_SURVEY)
+    if rest:
+        assert cluster.start()
     assert cluster.start("reader") == first
     cluster.transact(
         lambda tx: tx.update(docker_node(first or "", availability=Availability.DRAIN))
