@@ -12,6 +12,7 @@ from skep.domain.messages.control import CreateServiceRequest, RollbackServiceRe
 from skep.domain.options.docker import service_from_docker, service_to_docker
 from skep.domain.rows.users import Quota, User
 from skep.domain.spec.autoscale import AutoscaleSpec
+from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import (
     NetworkSpec,
@@ -265,3 +266,20 @@ def test_deployer_can_operate_a_restricted_group_but_not_roll_out_of_it() -> Non
     update(stage, app(2, replicas=2), ANNA)
     operate(stage, lifecycle.restart_stack, "vpn", user=ANNA)
     operate(stage, lifecycle.take_down_stack, "vpn", user=ANNA)
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize("owner", ["", "shop_vpn"])
+def test_privileged_spec_that_waits_protects_its_group(owner: str, is_paused: bool) -> None:
+    stage = start(vpn(), app(owner=owner))
+    order = (Dependency(service="shop_app", on="shop_db", condition=Condition.HEALTHY),)
+    deploy(stage, shop(vpn(), app(**ADMIN), member("shop_db"), dependencies=order))
+    if is_paused:
+        [release] = records.list_open(stage.store.tables, stage.stack().id)
+        stage.store.commit(lambda tx: records.pause(tx, release, "paused"))
+    with pytest.raises(CallError, match="in common with 'shop_app'"):
+        update(stage, vpn(2), ANNA)
+    with pytest.raises(CallError, match="in common with 'shop_app'"):
+        create(stage, member("shop_x", pid="service:shop_app"), user=ANNA)
+    # A fix that withdraws the privileged spec is allowed.
+    deploy(stage, shop(vpn(2), app(owner=owner)), ANNA, prune=True)

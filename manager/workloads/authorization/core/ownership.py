@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
-from skep.domain.base import replace
+from skep.domain.base import ServiceId, replace
 from skep.domain.claims import ALL_HOSTS, hosts_of, open_routes_of
 from skep.domain.groups import owners_of
 from skep.domain.members import find_slot_in_name
@@ -138,7 +138,8 @@ class Owners:
         """Return the services whose tasks may share namespaces with the tasks of `service.spec`.
 
         A service is listed once for each spec that it has, before or after the transaction, or that
-        its tasks may still run. This includes one-off runs, and services that are being removed.
+        its tasks may still run. This includes one-off runs, services that are being removed, and
+        the specs that a release has yet to apply with its author's permissions.
         """
         pending = [service.name, *owners_of(service.spec)]
         stack, seen, partners = self.stack_of(service), set(pending), list[Service]()
@@ -156,6 +157,7 @@ class Owners:
         yield from self.before.dependents_of(name)
         yield from self.after.dependents_of(name)
         yield from self._former_dependents.get(name, ())
+        yield from self._waiting_dependents.get(name, ())
 
     def _list_versions(self, name: str) -> Iterator[Service]:
         old, new = self.before.named(Service, name), self.after.named(Service, name)
@@ -163,6 +165,29 @@ class Owners:
             yield from (replace(old, spec=spec) for spec in _list_live_specs(self.before, old))
         if new is not None and (old is None or new.spec != old.spec):
             yield new
+        yield from self._waiting.get(name, ())
+
+    @cached_property
+    def _waiting(self) -> Mapping[str, Sequence[Service]]:
+        """By name, the services with the specs that open releases have yet to apply."""
+        waiting: dict[str, list[Service]] = {}
+        for stack in self.after.all(Stack):
+            update = stack.update
+            if update is None or not (update.state.is_active or update.state.is_paused):
+                continue
+            names = {change.name for change in update.services if change.is_pending}
+            for spec in (spec for spec in stack.spec.services if spec.name in names):
+                row = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack.id)
+                waiting.setdefault(row.name, []).append(row)
+        return waiting
+
+    @cached_property
+    def _waiting_dependents(self) -> Mapping[str, Sequence[Service]]:
+        dependents: dict[str, list[Service]] = {}
+        for row in (row for rows in self._waiting.values() for row in rows):
+            for name in owners_of(row.spec):
+                dependents.setdefault(name, []).append(row)
+        return dependents
 
     @cached_property
     def _former_dependents(self) -> Mapping[str, Sequence[Service]]:
