@@ -19,6 +19,7 @@ from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import IdempotencyRecord, Object, Task
 from skep.domain.rows.releases import Release
+from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.users import AuditEntry
 from skep.domain.tasktext import drop_task_text, may_contain_task_text
 from skep.errors import Fatal
@@ -30,9 +31,10 @@ COMMAND_CHANGES_LIMIT = 1100
 # Raft's own limit is 1.5 MiB; the rest is for the command's other fields.
 COMMAND_BYTES_LIMIT = 1535 * 1024
 
-# A release has two similar copies of each spec, and a deploy may write several releases. Larger
-# ones are therefore stored as a compressed byte string, instead of a map.
-PLAIN_RELEASE_LIMIT_BYTES = 16 * 1024
+# These rows hold the specs of a whole stack, and a deploy or rollback may write many of them.
+# Larger ones are therefore stored as a compressed byte string, instead of a map.
+_HISTORY_KINDS = (Release, StackRevision)
+PLAIN_HISTORY_LIMIT_BYTES = 16 * 1024
 _BYTE_STRING_MARKERS = b"\xc4\xc5\xc6"
 
 # COMMAND_CHANGES_LIMIT tasks fit into a command if their status text has at most this many
@@ -114,7 +116,7 @@ def decode_row(wire: WireChange, level: int) -> Object:
     if decoder is None:
         raise WrittenByNewer
     data = wire.data
-    if decoder.type is Release and memoryview(data)[0] in _BYTE_STRING_MARKERS:
+    if decoder.type in _HISTORY_KINDS and memoryview(data)[0] in _BYTE_STRING_MARKERS:
         data = msgspec.Raw(zlib.decompress(msgspec.msgpack.decode(data, type=bytes)))
     if level < FEATURE_LEVEL:
         return decoder.decode(conversions.upgrade(wire.kind, data, level))
@@ -136,7 +138,7 @@ def encode_row(row: Object, level: int = FEATURE_LEVEL) -> WireChange:
     raw = msgspec.Raw(data)
     if level < FEATURE_LEVEL:
         raw = conversions.downgrade(kind, raw)
-    elif type(row) is Release and len(data) > PLAIN_RELEASE_LIMIT_BYTES:
+    elif type(row) in _HISTORY_KINDS and len(data) > PLAIN_HISTORY_LIMIT_BYTES:
         raw = msgspec.Raw(_encoder.encode(zlib.compress(data, level=1)))
     return WireChange(kind=kind, id=row.id, data=raw)
 

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import pairs, replace
+from skep.domain.base import encode, pairs, replace
 from skep.domain.messages.control import (
     AbortServiceRequest,
+    DeployStackRequest,
     UpdateServiceRequest,
 )
 from skep.domain.rows.objects import Revision, Service, revision_id
@@ -24,11 +25,14 @@ from skep.errors import CallError
 from skep.manager.api.control.core import lifecycle
 from skep.manager.api.control.core.canary import abort_service
 from skep.manager.api.control.core.services import update_service
+from skep.manager.api.control.core.stacks import deploy_stack
 from skep.manager.controllers.notifications.core import workloads
 from skep.manager.database.store.core import command
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core.derived import find_derived, list_derived
 from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.images.core.running import keep_images
+from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from skep.manager.workloads.stacks.core.releases import records
 from tests.trace.support.canaries import cluster, promote, web
 from tests.trace.support.stacks import CRASHING, after, commands, roll_back, run, shop, stack_update
@@ -192,3 +196,16 @@ def test_rollback_that_exceeds_a_command_pauses_the_deploy(monkeypatch: pytest.M
     assert stack_update(stage).state is UpdateState.PAUSED
     assert "too large" in str(stack_update(stage).message)
     assert commands(stage, "api") == {"1"}
+
+
+def test_rollback_across_the_history_of_a_large_stack_fits_into_a_command() -> None:
+    env = pairs({f"KEY_{n}": hashlib.sha256(bytes(n)).hexdigest() for n in range(100)})
+    store = MemoryStore()
+    for version in range(1, REVISION_HISTORY_LIMIT):
+        store.deploy(*(app(f"s{n}", version, env=env) for n in range(20)))
+        store.complete()
+    [stack], tx = store.tables.all(Stack), Transaction(store.tables, 2**62)
+    spec = revisions_of(tx, stack)[-1].spec
+    request = DeployStackRequest(request_id="r", spec=spec, rollback=True, rollback_to=1)
+    response = encode(deploy_stack(tx, request, str))
+    assert len(response) + sum(map(command.wire_size, tx.changes())) < command.COMMAND_BYTES_LIMIT
