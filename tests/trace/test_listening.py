@@ -11,8 +11,16 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.service import ExposedPort, Port, RestartPolicy, UpdateOrder, UpdatePolicy
+from skep.domain.spec.service import (
+    ExposedPort,
+    Port,
+    RestartPolicy,
+    ServiceSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
 from skep.explain.drains import drain_text
+from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.canaries import cluster
 from tests.trace.support.members import override, set_status, start
 from tests.trace.support.stacks import deploy, run, service, shop, stack_update
@@ -91,3 +99,21 @@ def test_task_that_a_tolerated_failure_leaves_behind_keeps_its_old_target() -> N
             stage.settle()
     assert stack_update(stage).state is UpdateState.COMPLETED, stack_update(stage).message
     assert sorted(task.revision for task in stage.tasks() if task.status.is_up) == [1, 2]
+
+
+def test_port_that_was_added_to_running_tasks_must_listen_on_a_new_target() -> None:
+    def publish(*targets: int) -> ServiceSpec:
+        return service(
+            "web", ports=tuple(Port(published=8080 + i, target=n) for i, n in enumerate(targets))
+        )
+
+    stage = cluster()
+    deploy(stage, publish(90))
+    deploy(stage, publish(90, 80))
+    set_status(stage, stage.task("web.1"), listening=Listening.YES, open_ports=(80, 90))
+    stage.update(publish(90, 81))
+    run(stage)
+    assert not service_view(stage.store.tables, stage.service()).is_converged
+    stage.roll_back("web")
+    run(stage)
+    assert service_view(stage.store.tables, stage.service()).is_converged

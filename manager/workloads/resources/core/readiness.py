@@ -106,7 +106,8 @@ def target_problems(view: View, service: Service, tasks: Iterable[Task]) -> tupl
     No rollout tests this, because earlier tasks say nothing about the new target.
     """
     targets, current = set[int](), _map_targets(service.spec)
-    for number in (service.task_revision, service.update.base_revision if service.update else 0):
+    base = service.update.base_revision if service.update else 0
+    for number in {service.task_revision, service.previous_revision or 0, base}:
         if current and (row := view.get(Revision, revision_id(service.id, number))):
             old = _map_targets(row.spec)
             targets.update(new for port, new in current.items() if old.get(port, new) != new)
