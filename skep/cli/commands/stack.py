@@ -213,7 +213,7 @@ async def report_and_wait(
         await cluster.budgets.override(
             OverrideScope.STACK, stack.id, revision=stack.revision, services=selected
         )
-    await _print_plan(cluster, response)
+    await _print_plan(cluster, response, is_rollback=isinstance(options, RollbackOptions))
     stack = response.stack
     if options.detach:
         return await _report_detached(cluster, response, contextfile.cluster_flags(options))
@@ -250,17 +250,18 @@ async def _report_detached(
     return view
 
 
-async def _print_plan(cluster: Cluster, response: DeployStackResponse) -> None:
+async def _print_plan(
+    cluster: Cluster, response: DeployStackResponse, *, is_rollback: bool
+) -> None:
     """Print what a user should know before a deploy's rollout."""
     for name in response.networks_created:
         output.note(f"created network {name}")
     for handover in response.handovers:
         output.note(describe_handover(handover))
+    reason = " to match the stack file; omit 'replicas' to keep the current count"
     for scaled in response.scaled_down:
-        output.note(
-            f"scaling {scaled.name} down from {scaled.before} to {scaled.after} to match the "
-            "stack file; omit 'replicas' to keep the current count"
-        )
+        change = f"scaling {scaled.name} down from {scaled.before} to {scaled.after}"
+        output.note(change if is_rollback else change + reason)
     _note(f"skep: {note}" for note in (*response.data_notes, *response.spec_notes))
     _note(f"skep: warning: {note}" for note in response.image_notes)
     _note(images.warnings(response.stack.spec.services, dict(response.image_problems)))

@@ -437,3 +437,12 @@ def test_revision_that_never_completed_is_not_suggested(shell: Shell) -> None:
     for text in (STACK, STACK.replace("tick", "tock")):
         assert shell.skep(f"stack deploy --timeout 5s -c {shell.file(text)}") == 3
         assert "rollback" not in shell.err
+
+
+@pytest.mark.slow
+def test_rollback_that_scales_down_does_not_blame_the_stack_file(shell: Shell) -> None:
+    for n in (1, 2):
+        text = f"name: s\nservices: {{web: {{command: serve {n}, deploy: {{replicas: {n}}}}}}}"
+        assert shell.skep(f"stack deploy -c {shell.file(text)}") == 0
+    assert shell.skep("rollback -d -p s") == 0
+    assert "scaling s_web down from 2 to 1\n" in shell.err
