@@ -13,7 +13,7 @@ from skep.client import (
     TasksFailed,
     UpdatePaused,
 )
-from skep.client.convergence import ROLLBACK_STATES, is_unschedulable
+from skep.client.convergence import is_unschedulable
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.logs import LogLine
@@ -247,18 +247,21 @@ def failing_task(service: Service, tasks: Iterable[Task], reported: str) -> Task
     """Return the task that best explains a failure.
 
     Among the tasks of the requested revision, prefer a failed task that `reported` mentions, then
-    the latest failed task, then a task that has not started yet.
+    the latest failed task, then a task that has not started yet. A slot that has recovered explains
+    nothing, unless it is mentioned, or has recovered through the latest rollback.
     """
     update = service.update
     revision = service.task_revision
-    if update is not None and update.state in ROLLBACK_STATES:
+    if update is not None and update.rollback_revision == service.revision:
         revision = update.revision
     if service.job is not None and service.job.runs:
         # After a stack rollback, the job's spec is older than the revision of its last run.
         revision = service.job.runs[-1].revision
     all_tasks = tuple(tasks)
     candidates = [task for task in all_tasks if task.revision == revision] or all_tasks
-    failed = [t for t in candidates if t.status.state in FAILURES]
+    steady = (t for t in candidates if t.is_available and not t.steady_after_ns and not t.run)
+    recovered = {t.slot for t in steady if t.is_wanted and t.name not in reported}
+    failed = [t for t in candidates if t.status.state in FAILURES and t.slot not in recovered]
     failed = [task for task in failed if short_id(task.id) in reported] or failed
     placed = [t for t in candidates if t.is_wanted and t.node_id is not None and not t.is_terminal]
     pending = [task for task in placed if not task.is_available]

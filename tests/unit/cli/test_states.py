@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.cli.errors import Exit, as_failure
+from skep.cli.views import convergence
 from skep.cli.views.board import State, render
 from skep.cli.views.convergence import progress_line
 from skep.client.convergence import ServiceWaiter, outcome_of
@@ -225,3 +226,12 @@ def test_phase_determines_the_status_and_the_exit_code(
         return
     failure = None if outcome.error is None else as_failure(outcome.error(outcome.message))
     assert (Exit.OK if failure is None else failure.code) is code
+
+
+def test_failure_from_which_a_slot_has_recovered_explains_no_later_one() -> None:
+    web, failed = service(), failing_task(ProblemCode.OTHER, "exit 3")
+    new = task("new", slot=2, status=UP, created_at_ns=3, node_id=N1.id)
+    looping = replace(new, steady_after_ns=SECOND_NS)
+    assert convergence.failing_task(web, (failed, new), "not listening on routed port 81") is None
+    assert convergence.failing_task(web, (failed, new), "web.2 is in a crash loop") == failed
+    assert convergence.failing_task(web, (failed, looping), "") == failed
