@@ -11,11 +11,11 @@ import asyncio
 import contextlib
 from collections import Counter
 
-from skep.client import ClientError, Cluster, FailedPrecondition
+from skep.client import ClientError, Cluster
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.operations import OperationKind
-from skep.domain.spec.canary import NO_CANARY, CanaryPolicy
+from skep.domain.spec.canary import CanaryPolicy
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
@@ -115,13 +115,7 @@ class TrafficOperator:
         for worker in self._cluster.workers:
             await client.nodes.update(worker.name, availability=Availability.ACTIVE)
         specs = (replace(with_release(s, "last"), canary=POLICIES[1]) for s in SPECS)
-        last = replace(STACK, services=tuple(specs))
-        try:
-            await client.stacks.deploy(last)
-        except FailedPrecondition:
-            # Only a rolling update can supersede an unfinished one.
-            rolling = tuple(replace(spec, canary=NO_CANARY) for spec in last.services)
-            await client.stacks.deploy(replace(last, services=rolling))
+        await client.stacks.deploy(replace(STACK, services=tuple(specs)))
         for _ in range(len(SPECS) + 1):
             await client.stacks.wait(STACK.name, timeout_s=SETTLED_S)
             for name in (await client.stacks.status(STACK.name)).awaiting_promotion:
