@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 
 from skep.domain.base import replace
 from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Config, Network, Secret, Service, Task
-from skep.domain.rows.releases import ReleaseKind, list_active
-from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.releases import Release, ReleaseKind, list_active
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import StackSpec
@@ -37,8 +37,12 @@ def remove(tx: Transaction, stack: Stack) -> None:
     Raises:
         CallError: Another stack or service uses one of the stack's resources.
     """
-    _remove_all(tx, stack)
-    _hold_back(tx, stack)
+    # A trial of the whole removal raises the errors of its last step now.
+    _remove_except(Transaction(tx, tx.now_ns), stack, ())
+    for release in tx.releases_of(stack.id):
+        tx.remove(Release, release.id)
+    tx.update(replace(stack, is_removing=True, removed_by=author_of(tx)))
+    continue_removal(tx, stack)
     remove_source(tx, stack.name)
 
 
@@ -62,56 +66,34 @@ def check_finished(stack: Stack | None) -> None:
         raise failed_precondition(f"stack {stack.name!r} is still being {state}; try again shortly")
 
 
-def _remove_all(tx: Transaction, stack: Stack) -> None:
-    """Remove a whole stack at once. Raise CallError if its resources are used elsewhere."""
-    for service in tx.all(Service):
-        is_run = service.one_off is not None and labeled_stack(service.spec.labels) == stack.name
-        if service.stack_id == stack.id or is_run:
-            mark_removed(tx, service)
-    remove_stack_networks(tx, stack)
-    remove_stack_files(tx, stack)
-    records.delete_stack(tx, stack)
-
-
-def _hold_back(tx: Transaction, stack: Stack) -> None:
-    """Defer the removal of services that still have dependents, and of the stack's resources."""
-    names = find_needed(tx, stack)
-    needed = [row for row in tx.all(Service) if row.stack_id == stack.id and row.name in names]
-    if not needed:
-        return
-    for service in needed:
-        tx.discard_write(Service, service.id)
-    for old, _ in tuple(tx.rows()):
-        if isinstance(old, Stack | StackRevision | Network | Config | Secret):
-            tx.discard_write(type(old), old.id)
-    tx.update(replace(stack, is_removing=True, removed_by=author_of(tx)))
-
-
 def continue_removal(tx: Transaction, stack: Stack) -> None:
     """Remove services that are no longer needed, and the stack after its last service."""
-    remaining = records.list_services(tx, stack.id)
-    needed = find_needed(tx, stack)
-    removable = [service for service in remaining if service.name not in needed]
-    if len(removable) == len(remaining):
-        _remove_all(tx, stack)
-        return
-    for service in removable:
-        mark_removed(tx, service)
+    own = (row for row in tx.all(Service) if row.stack_id == stack.id)
+    _remove_except(tx, stack, find_needed(tx, stack, own))
 
 
-def find_needed(view: View, stack: Stack, users: Container[str] | None = None) -> set[str]:
-    """Return the names of the services that tasks of `users`, or of any service, may still need."""
+def _remove_except(tx: Transaction, stack: Stack, needed: Container[str]) -> None:
+    for service in tx.all(Service):
+        is_run = service.one_off is not None and labeled_stack(service.spec.labels) == stack.name
+        if is_run or (service.stack_id == stack.id and service.name not in needed):
+            mark_removed(tx, service)
+    if not records.list_services(tx, stack.id):
+        remove_stack_networks(tx, stack)
+        remove_stack_files(tx, stack)
+        records.delete_stack(tx, stack)
+
+
+def find_needed(view: View, stack: Stack, users: Iterable[Service]) -> set[str]:
+    """Return the names of the services that tasks of `users` may still need."""
     order = stack.spec.dependencies
-    names = {item.service for item in order if users is None or item.service in users}
-    live = {name for name in names if has_live_tasks(view, name)}
+    live = {service.name for service in users if _has_live_tasks(view, service)}
     # The dependency may be indirect, through a job that finished long ago.
     return DependencyGraph(order).with_dependencies(d.on for d in order if d.service in live)
 
 
-def has_live_tasks(view: View, name: str) -> bool:
+def _has_live_tasks(view: View, service: Service) -> bool:
     """Return whether a service has non-terminal tasks, ignoring tasks on lost nodes."""
-    service = view.named(Service, name)
-    tasks = () if service is None else view.tasks_of_service(service.id, include_extra=True)
+    tasks = view.tasks_of_service(service.id, include_extra=True)
     return any(not task.is_terminal and _is_reachable(view, task) for task in tasks)
 
 
@@ -158,7 +140,7 @@ def continue_teardown(tx: Transaction, stack: Stack) -> None:
     """Remove the leaving services that no other leaving service needs any longer."""
     own = [row for row in tx.all(Service) if row.stack_id == stack.id]
     leaving = [row for row in own if row.id in stack.leaving or row.is_removing]
-    needed = find_needed(tx, stack, {row.name for row in leaving})
+    needed = find_needed(tx, stack, leaving)
     waiting = [row for row in leaving if row.name in needed and not row.is_removing]
     for service in (row for row in leaving if row.name not in needed):
         for row in (service, *runs_of(tx, service)):
@@ -187,7 +169,7 @@ def check_no_exclusive_run(tx: Transaction, services: Sequence[Service]) -> None
     """Raise CallError if one of the services runs a job that must not be interrupted."""
     for service in services:
         runs = () if service.job is None else service.job.active
-        if any(run.is_exclusive for run in runs) and has_live_tasks(tx, service.name):
+        if any(run.is_exclusive for run in runs) and _has_live_tasks(tx, service):
             raise failed_precondition(
                 f"job {service.name!r} is running, and interrupting it may corrupt data; wait for "
                 f"it to finish, or remove it first: skep service rm {service.name}"

@@ -262,6 +262,16 @@ def test_removal_waits_for_dependents_and_leaves_other_stacks() -> None:
     assert [is_removing(tx, name) for name in ("web", "db", "vault")] == [True, False, False]
 
 
+def test_removal_does_not_wait_for_a_service_of_another_stack_with_the_same_name() -> None:
+    dependency = Dependency(service="web", on="db", condition=Condition.STARTED)
+    stack = make_stack(spec=StackSpec(name="shop", dependencies=(dependency,)))
+    running = task("t", TaskState.RUNNING, service_id=ServiceId("web"), node_id=NodeId("n1"))
+    services = (make_service(make_spec("web"), "bank"), make_service(make_spec("db")))
+    tx = begin(stack, node(), running, *services)
+    removal.remove(tx, stack)
+    assert [is_removing(tx, name) for name in ("web", "db")] == [False, True]
+
+
 @pytest.mark.parametrize(
     ("expires_at_ns", "is_expired"), [(None, False), (NOW_NS + 1, False), (NOW_NS, True)]
 )
