@@ -61,7 +61,7 @@ def create(tx: Transaction, service: Service, release: int = 0) -> Service:
     service = with_writers(tx, replace(service, spec=spec))
     service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
-    _add_revision(tx, None, service, "created")
+    tx.create(replace(_build_revision(tx, service), note="created"))
     return service
 
 
@@ -112,7 +112,7 @@ def change(
     changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     if not is_scaling:
-        _add_revision(tx, service, changed, "", is_rollback=is_rollback)
+        tx.create(_prepare_next(tx, service, changed, is_rollback=is_rollback))
     return changed
 
 
@@ -281,7 +281,9 @@ def roll_back(  # noqa: PLR0913 - independent options
     rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, start_run=not automatic)
     tx.update(rolled_back)
     note = f"{'automatic ' if automatic else ''}rollback to {to.number}"
-    _add_revision(tx, service, rolled_back, note, to, is_rollback=True)
+    row = _prepare_next(tx, service, rolled_back, is_rollback=True)
+    principal = row.principal.limited_by(to.principal)
+    tx.create(replace(row, note=note, principal=principal, spec_author=to.spec_author))
     return rolled_back
 
 
@@ -527,38 +529,25 @@ def _with_resolved_policy(
     return replace(status, policy=policy, may_stop_first=is_order_inferred)
 
 
-def _add_revision(  # noqa: PLR0913 - the fields of the row
-    tx: Transaction,
-    old: Service | None,
-    service: Service,
-    note: str,
-    restored: Revision | None = None,
-    *,
-    is_rollback: bool = False,
-) -> None:
-    if old is not None:
-        shipments.ship_changes(tx, old, service.spec, is_rollback=is_rollback)
+def _build_revision(tx: Transaction, service: Service) -> Revision:
     principal = derive_principal(tx, service, service.spec)
-    if restored is not None:
-        principal = principal.limited_by(restored.principal)
-    spec_author = restored.spec_author if restored else _find_spec_author(tx, service, principal)
-    tx.create(
-        Revision(
-            id=revision_id(service.id, service.revision),
-            service_id=service.id,
-            number=service.revision,
-            predecessor=0 if old is None else old.revision,
-            predecessor_outcome=None
-            if old is None
-            else _evaluate_ending(old, service, is_rollback=is_rollback),
-            spec=service.spec,
-            task_revision=service.task_revision,
-            note=note,
-            author=author_of(tx),
-            principal=principal,
-            spec_author=spec_author,
-        )
+    return Revision(
+        id=revision_id(service.id, service.revision),
+        service_id=service.id,
+        number=service.revision,
+        spec=service.spec,
+        task_revision=service.task_revision,
+        author=author_of(tx),
+        principal=principal,
+        spec_author=_find_spec_author(tx, service, principal),
     )
+
+
+def _prepare_next(tx: Transaction, old: Service, new: Service, *, is_rollback: bool) -> Revision:
+    """Ship the files of a service's next revision, and return that revision's row."""
+    shipments.ship_changes(tx, old, new.spec, is_rollback=is_rollback)
+    outcome = _evaluate_ending(old, new, is_rollback=is_rollback)
+    return replace(_build_revision(tx, new), predecessor=old.revision, predecessor_outcome=outcome)
 
 
 def _find_spec_author(tx: Transaction, service: Service, principal: Principal) -> Principal:

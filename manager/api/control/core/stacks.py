@@ -228,7 +228,7 @@ class _Deploy:
         add_revision(
             tx,
             stack,
-            "" if restored is None else f"rollback to {restored.number}{describe_kept(scope.kept)}",
+            note=f"rollback to {restored.number}{describe_kept(scope.kept)}" if restored else "",
             is_checked=scope.is_checked,
             restored=restored,
             request=request,

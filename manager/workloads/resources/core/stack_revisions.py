@@ -44,66 +44,44 @@ _UNRELEASED = (RevisionOutcome.ABORTED, RevisionOutcome.NEVER_PROMOTED)
 _DECISIVE = (*_UNRELEASED, RevisionOutcome.ROLLED_BACK, RevisionOutcome.FAILED, *OPEN_OUTCOMES)
 
 
-def add_revision(  # noqa: PLR0913 - the fields of the row
+def add_revision(
     tx: Transaction,
     stack: Stack,
-    note: str = "",
-    partial: PartialRollback | None = None,
-    *,
-    is_checked: bool = False,
-    is_automatic: bool = False,
-    is_from_docker_api: bool = False,
-    restored: StackRevision | None = None,
     request: DeployStackRequest | None = None,
-    removed: tuple[str, ...] | None = None,
-    undoes: tuple[int, ...] = (),
+    restored: StackRevision | None = None,
+    **fields: object,
 ) -> None:
     """Store a stack's current spec as a revision, and prune old revisions.
 
     Args:
         tx: The transaction. Its caller is recorded as the author.
         stack: The stack with its new spec and revision number.
-        note: The origin of the spec.
-        partial: The services that an automatic rollback skipped.
-        is_checked: Whether all specs were authorized.
-        is_automatic: Whether this is an automatic rollback.
-        is_from_docker_api: Whether a Docker client deployed the spec.
-        restored: For a rollback, the revision that it restores.
         request: The deploy, which provides the message and the Git commit.
-        removed: The services that are removed. Defaults to those that have left the spec.
-        undoes: For a rollback, the numbers of the releases that it undoes.
+        restored: For a rollback, the revision that it restores.
+        fields: Other fields of the row. `removed` defaults to the services that have left the spec.
     """
     previous = next(iter(revisions_of(tx, stack)), None)
     if previous and (versions := shipments.list_versions(tx.base, previous.spec.services)):
         tx.update(replace(previous, file_versions=versions))
-    if removed is None:
-        names = {spec.name for spec in stack.spec.services}
-        specs = () if previous is None else previous.spec.services
-        removed = tuple(s.name for s in specs if s.name not in names and tx.named(Service, s.name))
+    names = by_name(stack.spec.services)
+    dropped = (s.name for s in (previous.spec.services if previous else ()) if s.name not in names)
     source = restored or request
     is_mixed = restored is not None and _differs_from_commit(stack.spec, restored)
-    tx.create(
-        StackRevision(
-            id=stack_revision_id(stack.id, stack.revision),
-            stack_id=stack.id,
-            number=stack.revision,
-            predecessor=0 if previous is None else previous.number,
-            removed=removed,
-            spec=stack.spec,
-            note=note,
-            partial=partial,
-            is_checked=is_checked,
-            is_automatic=is_automatic,
-            is_from_docker_api=is_from_docker_api,
-            principals=tuple(_find_deployers(tx, stack)),
-            author=author_of(tx),
-            message="" if request is None else _one_line(request.message),
-            git_commit="" if source is None else source.git_commit,
-            is_dirty=is_mixed or (source is not None and source.is_dirty),
-            restores=0 if restored is None else restored.number,
-            undoes=undoes,
-        )
+    revision = StackRevision(
+        id=stack_revision_id(stack.id, stack.revision),
+        stack_id=stack.id,
+        number=stack.revision,
+        predecessor=0 if previous is None else previous.number,
+        removed=tuple(name for name in dropped if tx.named(Service, name)),
+        spec=stack.spec,
+        principals=tuple(_find_deployers(tx, stack)),
+        author=author_of(tx),
+        message="" if request is None else _one_line(request.message),
+        git_commit="" if source is None else source.git_commit,
+        is_dirty=is_mixed or (source is not None and source.is_dirty),
+        restores=0 if restored is None else restored.number,
     )
+    tx.create(replace(revision, **fields))
     releases = (row for row in tx.releases_of(stack.id) if row.is_open)
     needed = {stack.complete_revision, *(n for r in releases for n in (r.number, r.predecessor))}
     for row in revisions_of(tx, stack)[REVISION_HISTORY_LIMIT:]:

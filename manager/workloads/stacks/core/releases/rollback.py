@@ -311,7 +311,7 @@ class _Rollback:
         stack = replace(
             records.get_stack(tx, failed.stack_id), spec=restoration.spec, revision=number
         )
-        deploy = stack.last_deploy
+        deploy, base = stack.last_deploy, restoration.base
         if deploy is not None and (deploy.release_id == failed.id or not deploy.is_partial):
             stack = replace(stack, last_deploy=replace(deploy, rollback_message=message))
         tx.update(stack)
@@ -320,11 +320,11 @@ class _Rollback:
         add_revision(
             tx,
             stack,
-            f"automatic rollback to {restoration.base.number}{describe_kept(restoration.kept)}",
-            partial,
+            note=f"automatic rollback to {base.number}{describe_kept(restoration.kept)}",
+            partial=partial,
             is_checked=restoration.is_checked,
             is_automatic=True,
-            restored=restoration.base,
+            restored=base,
             undoes=(failed.number,),
         )
 
