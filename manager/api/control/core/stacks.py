@@ -69,8 +69,7 @@ from skep.manager.workloads.resources.core.stack_revisions import (
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
 from skep.manager.workloads.stacks.core import docker_stacks, previews, removal
-from skep.manager.workloads.stacks.core.handover.plan import plan_deploy, reject_deadlocks
-from skep.manager.workloads.stacks.core.handover.storage import reclaim_volumes
+from skep.manager.workloads.stacks.core.handover.plan import plan_deploy
 from skep.manager.workloads.stacks.core.releases.deploy_scope import (
     DeployScope,
     find_scope,
@@ -170,15 +169,11 @@ class _Deploy:
 
     def plan_handovers(self) -> tuple[PlannedHandover, ...]:
         """Record what services take over from others."""
-        tx, request = self._tx, self._request
-        handovers: tuple[PlannedHandover, ...] = ()
-        with rejections.attempt(tx):
-            handovers = plan_deploy(tx, self._old, request.spec, self._removed)
-            if request.rollback:
-                reclaim_volumes(tx, request.spec)
-            else:
-                reject_deadlocks(tx, request.spec)
-        return handovers
+        tx, spec, is_rollback = self._tx, self._request.spec, self._request.rollback
+        if self._old is not None:
+            with rejections.attempt(tx):
+                return plan_deploy(tx, self._old, spec, self._removed, is_rollback=is_rollback)
+        return ()
 
     def describe_storage(
         self, project: Project, survey: PathSurvey, *, is_plan: bool

@@ -39,7 +39,7 @@ Handovers = Mapping[str, ServiceHandover]
 
 
 def plan_deploy(
-    tx: Transaction, stack: Stack | None, spec: StackSpec, pruned: Collection[str]
+    tx: Transaction, stack: Stack, spec: StackSpec, pruned: Collection[str], *, is_rollback: bool
 ) -> tuple[PlannedHandover, ...]:
     """Record the handovers of a deploy that prunes the named services, and return them.
 
@@ -47,16 +47,19 @@ def plan_deploy(
         CallError: A successor would share storage with its predecessor, or is ambiguous, or the
             handovers need more than one deploy.
     """
-    if stack is None:
-        return ()
     storage.remove_abandoned_heirs(tx, spec, list_services(tx, stack.id), pruned)
     services, declared = list_services(tx, stack.id), {item.name for item in spec.services}
     dropped = [service for service in services if service.name not in declared]
     heirs = storage.apply_renames(tx, spec, storage.find_renames(tx, spec, dropped), pruned)
-    handovers = _with_delays(spec, _Planner(tx, services, spec, pruned, heirs).plan())
+    planner = _Planner(tx, services, spec, pruned, heirs)
+    handovers = _with_delays(spec, {old.name: planner.plan(old) for old in services})
     reject_chains(tx, stack, spec, handovers)
     _reject_storage_exchanges(spec, handovers)
     _write(tx, services, handovers)
+    if is_rollback:
+        storage.reclaim_volumes(tx, spec)
+    else:
+        _reject_deadlocks(tx, spec, handovers)
     return tuple(
         PlannedHandover(
             predecessor=name,
@@ -83,11 +86,11 @@ def plan_rollback(
     """
     services = list_services(tx, stack.id)
     storage.return_locations(tx, spec, [service for service in services if service.name in pruned])
-    planned = _Planner(tx, services, spec, pruned, {}).plan()
+    planner = _Planner(tx, services, spec, pruned, {})
     services = [service for service in services if not is_handover_of(service, others)]
     handovers = {}
     for service in services:
-        handover = planned.get(service.name, ServiceHandover())
+        handover = planner.plan(service)
         if service.name in pruned:
             successors = handover.successors
             if not successors or any(new.is_stop_first for new in successors):
@@ -132,7 +135,6 @@ class _Planner:
         pruned: Collection[str],
         heirs: Mapping[str, tuple[str, ...]],
     ) -> None:
-        self._services = services
         self._tx, self._pruned, self._heirs = tx, pruned, heirs
         self._specs = {item.name: item for item in spec.services}
         predecessors = [service for service in services if service.handover]
@@ -151,12 +153,8 @@ class _Planner:
                 for topic in (*_list_topics(declared), *((_ROUTED,) if declared.requests else ())):
                     self._by_topic.setdefault(topic, []).append(item.name)
 
-    def plan(self) -> dict[str, ServiceHandover]:
-        """Return the handover of each service that has one, by name."""
-        handovers = ((service.name, self._plan_service(service)) for service in self._services)
-        return {name: handover for name, handover in handovers if handover is not None}
-
-    def _plan_service(self, old: Service) -> ServiceHandover | None:
+    def plan(self, old: Service) -> ServiceHandover:
+        """Return the handover of a service, which is empty if it gives nothing up."""
         is_pruned, served = old.name in self._pruned, self._served[old.name]
         target = Exposure() if is_pruned else get_declared(self._specs.get(old.name, old.spec))
         lost = subtract(served, target)
@@ -187,7 +185,7 @@ class _Planner:
                 successors.append(replace(successor, is_stop_first=is_stop_first))
                 released.append(taken)
         if not successors and withheld.is_empty:
-            return None
+            return ServiceHandover()
         handover = ServiceHandover(
             successors=tuple(successors),
             released=combine(released),
@@ -343,16 +341,9 @@ def _reject_storage_exchanges(spec: StackSpec, planned: Handovers) -> None:
             moves[old] = moves[new.name] = move
 
 
-def reject_deadlocks(view: View, spec: StackSpec) -> None:
-    """Raise CallError if a handover and a dependency would wait for each other.
-
-    Call this once the handovers are recorded, and before any new spec is written. It does not apply
-    to rollbacks, which ignore dependencies.
-    """
-    stack, graph = view.named(Stack, spec.name), DependencyGraph(spec.dependencies)
-    if stack is None or not spec.dependencies:
-        return
-    handovers = _list_recorded(view, stack)
+def _reject_deadlocks(view: View, spec: StackSpec, handovers: Handovers) -> None:
+    """Raise CallError if a handover and a dependency, which rollbacks ignore, await each other."""
+    graph = DependencyGraph(spec.dependencies)
     for old, new in _list_pairs(spec, handovers):
         first = {item.name for item in handovers[old].successors if item.is_stop_first} - {new.name}
         if first and (awaited := graph.find_dependencies(new.name) & {old, *first}):
@@ -376,7 +367,8 @@ def reject_deadlocks(view: View, spec: StackSpec) -> None:
 
 def find_unfinished(view: View, stack: Stack) -> dict[str, int]:
     """Return the services in unfinished handovers, each with the revision that started it."""
-    handovers, update = _list_recorded(view, stack), stack.unfinished_update
+    handovers = {row.name: row.handover for row in list_services(view, stack.id) if row.handover}
+    update = stack.unfinished_update
     changes, removed = (update.services, update.removed) if update else ((), ())
     numbers = {change.name: change.revision for change in changes if change.revision}
     unfinished = {}
@@ -393,10 +385,6 @@ def _has_left(old: Service | None) -> bool:
     if old is None or old.is_removing:
         return True
     return old.handover is not None and not old.handover.withheld.is_empty
-
-
-def _list_recorded(view: View, stack: Stack) -> Handovers:
-    return {row.name: row.handover for row in list_services(view, stack.id) if row.handover}
 
 
 def _list_pairs(spec: StackSpec, handovers: Handovers) -> Iterator[tuple[str, Successor]]:
