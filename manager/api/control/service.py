@@ -22,7 +22,6 @@ from skep.domain.messages.control import DeployStackResponse
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.rows.git import GIT_DEPLOY, GitSource, StackKeys
 from skep.domain.rows.objects import Service
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.errors import CallError, Code, Retryable
 from skep.manager.api.control.core import (
@@ -275,12 +274,8 @@ class Control:
                         writes.check_writes(tx, user, usage)
                     quotas.set_owner(tx, "" if user is None else user.id)
                     response = _apply_git_rules(tx, request, response)
-                    if isinstance(response, DeployStackResponse) and opening.is_ordered(
-                        tx, request
-                    ):
-                        stack = tx.get(Stack, response.stack.id)
-                        assert stack is not None, response
-                        return replace(response, stack=opening.hold_back(tx, stack))
+                    if isinstance(response, DeployStackResponse):
+                        return replace(response, stack=opening.hold_back(tx, response.stack.id))
                     return response
 
                 if not is_own_retry(tx, request):

@@ -14,7 +14,6 @@ from skep.domain.releases import with_steps
 from skep.domain.rows.auto_updates import AutoUpdateStatus
 from skep.domain.rows.image_checks import ImageCheck
 from skep.domain.rows.objects import Service, Task
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import User
 from skep.domain.spec.auto_update import AutoUpdateSpec
@@ -122,7 +121,7 @@ class UpdateStage(Stage):
             usage = None if user is None else quotas.count_usage(tx, user)
             response = stacks.deploy_stack(tx, request, self.env.ids.new_id)
             writes.check_writes(tx, user, usage)
-            opening.hold_back(tx, tx.get(Stack, response.stack.id) or response.stack)
+            opening.hold_back(tx, response.stack.id)
             return response
 
         return self.store.commit(write)

@@ -93,9 +93,7 @@ class _Caller:
     def _deploy_stack(self, request: control.DeployStackRequest) -> control.DeployStackResponse:
         def write(tx: Transaction) -> control.DeployStackResponse:
             response = stacks.deploy_stack(tx, request, self.ids.new_id)
-            stack = tx.get(Stack, response.stack.id)
-            assert stack is not None, response
-            return replace(response, stack=opening.hold_back(tx, stack))
+            return replace(response, stack=opening.hold_back(tx, response.stack.id))
 
         return self._store.commit(write)
 

@@ -269,8 +269,7 @@ class Stage:
 
         def write(tx: Transaction) -> Stack:
             stack = stacks.deploy_stack(tx, request, new_id).stack
-            is_ordered = opening.is_ordered(tx, request)
-            return opening.hold_back(tx, stack) if is_ordered else stack
+            return opening.hold_back(tx, stack.id)
 
         return self.store.commit(write)
 

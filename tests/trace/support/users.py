@@ -47,8 +47,7 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **options: Any) -> None:
         stack = stacks.deploy_stack(step, message, stage.env.ids.new_id).stack
         writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
-        if opening.is_ordered(step, message):
-            opening.hold_back(step, step.get(type(stack), stack.id) or stack)
+        opening.hold_back(step, stack.id)
         tx.merge(step)
 
     stage.store.commit(write)
@@ -73,8 +72,8 @@ def call(stage: Stage, mutation: Callable[..., Any], request: Any, user: User = 
         response = mutation(step, request, *((stage.env.ids.new_id,) if has_ids else ()))
         writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
-        if isinstance(response, DeployStackResponse) and opening.is_ordered(step, request):
-            opening.hold_back(step, response.stack)
+        if isinstance(response, DeployStackResponse):
+            opening.hold_back(step, response.stack.id)
         tx.caller = step.caller
         tx.merge(step)
         return response

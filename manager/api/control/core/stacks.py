@@ -259,7 +259,7 @@ class _Deploy:
         response = self._describe_services(stack, old, before, is_revised=is_revised)
         notes = self._opening.open(stack, before, removed) if len(written) == len(rows) else ()
         notes += list_consequences(tx, old) + auto_updates.list_notes(tx, stack.id, old)
-        others = self._opening.list_continued() if is_revised else ()
+        others = self._opening.unfinished if is_revised else ()
         return replace(
             response,
             spec_notes=notes,

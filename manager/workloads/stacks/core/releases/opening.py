@@ -7,7 +7,7 @@ first committed separately, and the rest of that release continues on its own.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence, Set
 
 from skep.domain.base import replace
 from skep.domain.groups import owners_of
@@ -43,6 +43,7 @@ class DeployOpening:
     Attributes:
         pruning: The services that open releases are already going to remove.
         waiting: The services that an open release is going to give the requested spec.
+        unfinished: The unfinished services of the releases that continue on their own.
     """
 
     def __init__(
@@ -55,8 +56,9 @@ class DeployOpening:
         releases = [release for release in releases if release.id not in undone]
         self.pruning = {name for release in releases for name in release.status.removed}
         self.waiting: set[str] = set()
+        self.unfinished: set[str] = set()
         self._replaced: list[tuple[Release, set[str]]] = []
-        self._continued: list[tuple[Release, set[str]]] = []
+        self._continued: list[Release] = []
         for release in releases:
             unfinished = list_unfinished(tx, release, tx.now_ns)
             changes = (change for change in release.changes if change.name in unfinished)
@@ -65,12 +67,9 @@ class DeployOpening:
             if touched or (is_retry and release.kind is not ReleaseKind.UPDATE):
                 self._replaced.append((release, touched))
             else:
-                self._continued.append((release, unfinished))
+                self._continued.append(release)
+                self.unfinished |= unfinished
                 self.waiting |= {c.name for c in release.status.services if c.is_pending}
-
-    def list_continued(self) -> set[str]:
-        """Return the unfinished services of the releases that continue on their own."""
-        return {name for _, unfinished in self._continued for name in unfinished}
 
     def _touches(self, release: Release, change: SpecChange) -> bool:
         """Return whether the request changes or retries an unfinished change."""
@@ -97,9 +96,9 @@ class DeployOpening:
         tx, old = self._tx, self._old or replace(stack, spec=StackSpec(name=stack.name), revision=0)
         is_revised = old.revision != stack.revision
         rows = {**changed, **{name: tx.named(Service, name) for name in removed}}
-        for release, unfinished in self._continued:
-            self._adjust(release, unfinished)
-            rows = {name: row for name, row in rows.items() if name not in unfinished}
+        rows = {name: row for name, row in rows.items() if name not in self.unfinished}
+        for release in self._continued:
+            self._adjust(release)
         if not (is_revised or rows or self._replaced or self._has_new_verdict(old)):
             if self._request.prune and not self._continued:
                 prune_networks(tx, stack, stack.spec)
@@ -110,7 +109,7 @@ class DeployOpening:
             records.discard(tx, undone)
         for earlier, touched in self._replaced:
             release = self._take_over(release, earlier, touched, is_revised=is_revised)
-        release = self._with_requested(release)
+        release = self._with_requested(release, rows)
         restarts = _list_restarts(tx, stack, release.status.services)
         release = records.with_status(release, services=(*release.status.services, *restarts))
         watch.clear_pause(tx, stack.id, restart=not is_revised)
@@ -133,11 +132,11 @@ class DeployOpening:
         has_failed = update.state.is_rollback or update.state.is_paused
         return bool(has_failed or is_wider or (last and last.rollback_message))
 
-    def _adjust(self, release: Release, unfinished: Set[str]) -> None:
+    def _adjust(self, release: Release) -> None:
         """Pass new counts and canary settings on to a release that continues."""
 
         def adjust(change: SpecChange) -> SpecChange:
-            spec = self._specs.get(change.name) if change.name in unfinished else None
+            spec = self._specs.get(change.name) if change.name in self.unfinished else None
             if spec is None or change.after is None or not self._scope.is_written(spec.name):
                 return change
             # A count that differs from `after` is kept by a rollback, as any other scaling is.
@@ -162,26 +161,18 @@ class DeployOpening:
         )
         orphans = (s for name, s in listed.items() if name not in self._specs and name not in rows)
         is_undoable = old.revision != stack.revision and not self._scope.undone
-        status = replace(
-            _start_status(tx, stack.revision),
-            base_revision=stack.fallback_revision,
-            services=tuple(
-                ServiceChange(name=c.name, before=c.revision) for c in changes if c.after
-            ),
-            keep_on_failure=request.keep_on_failure or request.rollback,
-            prune=request.prune,
-            kept=self._scope.kept,
-        )
-        return Release(
-            id="",
-            stack_id=stack.id,
-            kind=ReleaseKind.ROLLBACK if request.rollback else ReleaseKind.DEPLOY,
-            number=stack.revision,
+        kind = ReleaseKind.ROLLBACK if request.rollback else ReleaseKind.DEPLOY
+        release = replace(
+            _build_release(tx, stack, kind, stack.revision),
             changes=changes,
             settings=replace(old.spec, services=tuple(orphans)),
             predecessor=old.revision if is_undoable else 0,
-            opened_at_ns=tx.now_ns,
-            status=status,
+        )
+        return records.with_status(
+            release,
+            keep_on_failure=request.keep_on_failure or request.rollback,
+            prune=request.prune,
+            kept=self._scope.kept,
         )
 
     def _take_over(
@@ -210,28 +201,24 @@ class DeployOpening:
         changes = {change.name: change for change in release.changes}
         for change in inherited:
             changes[change.name] = replace(change, after=changes.get(change.name, change).after)
-        progress = {
-            c.name: ServiceChange(name=c.name, before=c.revision, is_waiting=False)
-            for c in inherited
-        }
-        progress |= {c.name: c for c in earlier.status.services}
-        for own in release.status.services:
-            before = changes[own.name].revision if own.name in changes else own.before
-            progress[own.name] = replace(own, before=before)
         return records.with_status(
             replace(release, changes=tuple(changes.values())),
-            services=tuple(progress.values()),
+            services=(*earlier.status.services, *release.status.services),
             prune=release.status.prune or earlier.status.prune,
         )
 
-    def _with_requested(self, release: Release) -> Release:
+    def _with_requested(self, release: Release, changed: Container[str]) -> Release:
         """Return a release in which the requested specs have been applied; see `hold_back`."""
         tx, changes, services = self._tx, [], []
         written = {name: spec for name, spec in self._specs.items() if self._scope.is_written(name)}
+        progress = {item.name: item for item in release.status.services}
         for change in release.changes:
+            name = change.name
+            if name in changed or name not in progress or progress[name].is_restarted:
+                progress[name] = ServiceChange(name=name, before=change.revision, is_waiting=False)
             change = replace(change, after=written.get(change.name, change.after))
             changes.append(change if change.after else _with_last_writer(tx, change))
-        for item in release.status.services:
+        for item in progress.values():
             item = replace(item, revision=release.number, is_retained=False, ignores_budget=False)
             if item.name in written and not item.is_restarted:
                 item = replace(item, is_waiting=False, since_ns=tx.now_ns, message="")
@@ -266,13 +253,17 @@ def _describe_union(number: int, touched: Collection[str], release: Release) -> 
     )
 
 
-def _start_status(tx: Transaction, number: int) -> StackUpdate:
-    return StackUpdate(
+def _build_release(tx: Transaction, stack: Stack, kind: ReleaseKind, number: int) -> Release:
+    status = StackUpdate(
         state=UpdateState.UPDATING,
         revision=number,
+        base_revision=None if kind is ReleaseKind.UPDATE else stack.fallback_revision,
         started_at_ns=tx.now_ns,
         message="update in progress",
         author=author_of(tx),
+    )
+    return Release(
+        id="", stack_id=stack.id, kind=kind, number=number, opened_at_ns=tx.now_ns, status=status
     )
 
 
@@ -441,19 +432,17 @@ def _list_restarts(
     return tuple(restarts.values())
 
 
-def is_ordered(tx: Transaction, request: DeployStackRequest) -> bool:
-    """Return whether `hold_back` applies. A rollback skips it, unless the stack was down."""
-    old = tx.base.named(Stack, request.spec.name)
-    return not request.rollback or (old is not None and old.is_down)
-
-
-def hold_back(tx: Transaction, stack: Stack) -> Stack:
+def hold_back(tx: Transaction, stack_id: str) -> Stack:
     """Revert a deploy's writes to the services that must wait, and return the stack.
 
-    A deploy first writes all of its specs, so that they are validated and authorized together.
+    A deploy first writes all of its specs, so that they are validated and authorized together. A
+    rollback waits for nothing, unless the stack was down.
     """
+    stack, stored = records.get_stack(tx, stack_id), tx.base.get(Stack, stack_id)
     release = tx.get(Release, stack.last_deploy.release_id) if stack.last_deploy else None
     if release is None or release.status.started_at_ns != tx.now_ns:
+        return stack
+    if release.kind is ReleaseKind.ROLLBACK and not (stored and stored.is_down):
         return stack
     old = {
         after.name: before.spec if isinstance(before, Service) else None
@@ -542,15 +531,10 @@ def record_removal(tx: Transaction, stack: Stack, service: Service, number: int)
 def _record(tx: Transaction, stack: Stack, change: SpecChange, number: int) -> None:
     # Docker clients also change the stack's spec.
     revision = tx.get(StackRevision, stack_revision_id(stack.id, number))
-    release = Release(
-        id="",
-        stack_id=stack.id,
-        kind=ReleaseKind.UPDATE,
-        number=number,
+    release = replace(
+        _build_release(tx, stack, ReleaseKind.UPDATE, number),
         changes=(change,),
         predecessor=stack.revision if revision is None else revision.predecessor,
-        opened_at_ns=tx.now_ns,
-        status=_start_status(tx, number),
     )
     _detach(tx, stack.id, {change.name})
     is_open = change.after is not None and list_unfinished(tx, release, tx.now_ns)
@@ -603,11 +587,5 @@ def _restart_dependents(tx: Transaction, stack: Stack, old: Service) -> None:
     first = ServiceChange(name=old.name, before=old.revision, is_waiting=False, since_ns=tx.now_ns)
     if restarts := _list_restarts(tx, stack, (first,)):
         _detach(tx, stack.id, set(), restarts)
-        status = replace(
-            _start_status(tx, stack.revision),
-            base_revision=stack.fallback_revision,
-            services=(first, *restarts),
-        )
-        kind, number = ReleaseKind.RESTART, stack.revision
-        release = Release(id="", stack_id=stack.id, kind=kind, number=number, status=status)
-        records.save_as_latest(tx, release)
+        release = _build_release(tx, stack, ReleaseKind.RESTART, stack.revision)
+        records.save_as_latest(tx, records.with_status(release, services=(first, *restarts)))
