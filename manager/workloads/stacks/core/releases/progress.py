@@ -17,7 +17,7 @@ from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.modes import with_replicas
-from skep.domain.spec.service import NAMESPACE, FailureAction, ServiceSpec
+from skep.domain.spec.service import NAMESPACE, FailureAction
 from skep.domain.tasktext import Text
 from skep.errors import CallError, Rejected
 from skep.explain.stacks import describe_rollback
@@ -229,7 +229,7 @@ def _continue_update(
     if failure := checker.failure() or next(withdrawn, None):
         rollback.fail(tx, release, *failure)
         return None
-    status, changes, applied = release.status, [], 0
+    status, changes, applied = release.status, list[ServiceChange](), 0
     for change in status.services:
         if change.is_waiting and applied < RELEASES_LIMIT:
             current = tx.named(Service, change.name)
@@ -237,6 +237,8 @@ def _continue_update(
             change = replace(change, message=reason)
             if not reason:
                 if problem := apply_change(tx, stack, release, change, new_id):
+                    services = (*changes, *status.services[len(changes) :])
+                    release = records.with_status(release, services=services)
                     rollback.fail(tx, release, change.name, problem)
                     return None
                 if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
@@ -357,11 +359,7 @@ class StackTransaction(Transaction):
 
 
 def apply_change(
-    tx: Transaction,
-    stack: Stack,
-    release: Release,
-    change: ServiceChange,
-    new_id: NewId,
+    tx: Transaction, stack: Stack, release: Release, change: ServiceChange, new_id: NewId
 ) -> str:
     """Apply a service's pending change. Return why it cannot be applied, or "" on success."""
     service = tx.named(Service, change.name)
@@ -373,52 +371,38 @@ def apply_change(
         return ""
     spec = next(item.after for item in release.changes if item.name == change.name and item.after)
     if service is not None:
+        if service.is_removing:
+            return "it is being removed"
         kept = (spec.name,) if is_image_update(tx.caller) else stack.spec.preserve_replicas
-        spec = with_preserved_fields(spec, service.spec, kept)
+        new = replace(service, spec=with_preserved_fields(spec, service.spec, kept))
     elif any(existing.name == spec.name for existing in tx.all(Service)):
         return "a service with this name already exists outside this stack; choose another name"
-    leaving = (old.name for old in tx.all(Service) if is_handover_of(old, {spec.name}))
-    if problem := revisions.find_conflict(tx, spec, leaving):
-        return problem
-    if service is None:
+    else:
         new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
         if spec.name in stack.spec.preserve_replicas and (partners := list_partners(tx, new)):
             new = replace(new, spec=with_replicas(spec, partners[0].spec.replicas))
-        if problem := find_second_instance(tx, new, None):
-            return problem
-        revisions.create(tx, new, change.revision)
-    elif service.is_removing:
-        return "it is being removed"
-    elif problem := _change_service(tx, service, spec, change.revision):
-        return problem
-    return _scale_partners(tx, stack, spec.name)
-
-
-def _scale_partners(tx: Transaction, stack: Stack, name: str) -> str:
-    """Pair a group's counts again, in case it was scaled while a member's change was waiting."""
-    service, update = tx.named(Service, name), stack.update
-    assert service is not None, name
-    if update is None or not list_unpaired(tx, service):
-        return ""
-    waiting = {change.name for change in update.services if change.is_waiting}
     try:
-        scale_partners(tx, service, {*waiting, *update.removed})
-    except CallError as error:
-        return error.message
+        _check_change(tx, service, new)
+        if service is None:
+            new = revisions.create(tx, new, change.revision)
+        else:
+            new = revisions.change(tx, service, new.spec, release=change.revision)
+        if stack.update is not None and list_unpaired(tx, new):
+            # Its group was scaled while the change was waiting.
+            waiting = (item.name for item in stack.update.services if item.is_waiting)
+            scale_partners(tx, new, {*waiting, *stack.update.removed})
+    except (CallError, Rejected) as error:
+        return str(error)
     return ""
 
 
-def _change_service(tx: Transaction, service: Service, spec: ServiceSpec, release: int) -> str:
-    """Apply a spec, unless its release has become unsafe since it was submitted."""
-    if problem := find_writer_problem(tx, service, spec):
-        return problem
-    if problem := find_second_instance(tx, replace(service, spec=spec), service.spec):
-        return problem
-    if spec.canary.is_enabled:
+def _check_change(tx: Transaction, old: Service | None, new: Service) -> None:
+    """Raise CallError or Rejected if a change has become unsafe since it was submitted."""
+    leaving = (row.name for row in tx.all(Service) if is_handover_of(row, {new.name}))
+    problem = revisions.find_conflict(tx, new.spec, leaving)
+    problem = problem or (find_writer_problem(tx, old, new.spec) if old else "")
+    if problem := problem or find_second_instance(tx, new, old.spec if old else None):
+        raise failed_precondition(problem)
+    if old is not None and new.spec.canary.is_enabled:
         trial = Transaction(tx, tx.now_ns)
-        try:
-            check_release(trial, service, revisions.change(trial, service, spec), "spec")
-        except (CallError, Rejected) as error:
-            return str(error)
-    revisions.change(tx, service, spec, release=release)
-    return ""
+        check_release(trial, old, revisions.change(trial, old, new.spec), "spec")

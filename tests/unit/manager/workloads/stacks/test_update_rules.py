@@ -150,6 +150,17 @@ def test_deferred_change_cannot_take_a_port_that_is_in_use() -> None:
     assert tx.is_empty
 
 
+def test_step_that_fails_records_the_changes_that_it_has_applied() -> None:
+    update = replace(UPDATE, services=(WEB_WAITS, ServiceChange(name="db")))
+    release = make_release(update, *(SpecChange(name=s.name, after=s) for s in (WEB, DB)))
+    tx = begin(make_stack("shop", WEB, DB), release, make_service(DB, "bank"))
+    continue_stack(tx, "shop", lambda: "id")
+    [status] = (row.status for row in tx.all(Release))
+    assert status.failed == "db"
+    assert tx.named(Service, "web") is not None
+    assert [change.name for change in status.services if change.is_waiting] == ["db"]
+
+
 def test_update_of_a_stack_that_is_being_removed_does_not_advance() -> None:
     release = make_release(UPDATE, SpecChange(name="web", after=WEB))
     tx = begin(make_stack("shop", WEB, DB, is_removing=True), release)
