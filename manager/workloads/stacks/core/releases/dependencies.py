@@ -7,7 +7,8 @@ is met, the service keeps running unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from graphlib import TopologicalSorter
 
@@ -15,6 +16,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.groups import find_groups, owners_of
 from skep.domain.messages.control import ServiceView
 from skep.domain.options.constraints import are_met
+from skep.domain.revisions import by_name
 from skep.domain.rows.listening import Listening
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
@@ -62,6 +64,7 @@ class DependencyChecker:
         self._now_ns = now_ns
         self._timeline = read_timeline(view)
         self._update = update
+        self.is_rollback = update.state.is_rollback
         # A promotion can take days, during which any service may restart or lose its node.
         self._resumed_at_ns = now_ns if update.awaiting_promotion else update.resumed_at_ns
         rows = [row for row in view.all(Service) if row.handover and row.stack_id == stack.id]
@@ -69,7 +72,7 @@ class DependencyChecker:
         self._predecessors = rows
         # A deploy must not complete without a service that replaces another.
         self._optional = optional_dependencies(stack.spec.dependencies) - self._successors
-        self._dependencies: dict[str, list[Dependency]] = {}
+        self._dependencies: dict[str, list[Dependency]] = defaultdict(list)
         self._awaited: set[str] = set()
         self._changes = {change.name: change for change in update.services}
         # A deploy does not run a job that has triggers, so nothing waits for such a job.
@@ -78,16 +81,15 @@ class DependencyChecker:
         for dependency in stack.spec.dependencies:
             if dependency.on in triggered or self._groups.is_left_to_nodes(dependency):
                 continue
-            self._dependencies.setdefault(dependency.service, []).append(dependency)
+            self._dependencies[dependency.service].append(dependency)
             if dependency.is_required and self.is_waiting(dependency.service):
                 self._awaited.add(dependency.on)
-        self.specs: Mapping[str, ServiceSpec] = {spec.name: spec for spec in stack.spec.services}
-        self._overlap = MonitorOverlap(view, stack, update, self.specs)
+        self.specs = by_name(stack.spec.services)
+        self._overlap = MonitorOverlap(view, stack, update, has_handover=bool(rows))
         self._statuses: dict[str, ServiceView | None] = {}
         # Cached, because each check reads all tasks of a service that may have hundreds of
         # dependents.
         self._unmet: dict[tuple[str, Condition, bool], str] = {}
-        self._stable_at_ns: dict[str, int] = {}
         self._absent = frozenset(update.absent)
         # Another release may have yet to create a dependency.
         self._summary = stack.update or update
@@ -113,7 +115,6 @@ class DependencyChecker:
         self._statuses.pop(name, None)
         self._unmet.clear()
         self._unmet_behind.clear()
-        self._stable_at_ns.pop(name, None)
 
     # ------------------------------------------------------------------------ service changes
 
@@ -136,7 +137,7 @@ class DependencyChecker:
         if old is not None and not (change.is_restarted or needs_new_tasks(old, spec)):
             # The change only scales or relabels a revision, and its dependencies were already met.
             return ""
-        reason = next(filter(None, map(self._unmet_reason, self._dependencies_of(change.name))), "")
+        reason = next(filter(None, map(self._unmet_reason, self._dependencies[change.name])), "")
         owners = self._groups.list_owners(change.name)
         if not reason and (monitored := self._overlap.find_awaited(change.name, owners)):
             reason = f"waiting for the monitor period of {monitored} to end"
@@ -148,11 +149,6 @@ class DependencyChecker:
             names = join_names([new.name for new in service.handover.successors])
             return f"waiting for {names} to take over"
         return ""
-
-    @property
-    def is_rollback(self) -> bool:
-        """Whether the update is an automatic rollback."""
-        return self._update.state.is_rollback
 
     def is_ready(self, name: str) -> bool:
         """Return whether a service is healthy with the spec that this update gives it."""
@@ -213,16 +209,9 @@ class DependencyChecker:
         """
         if change.before is not None or status.service.spec.mode.is_job:
             return 0
-        name = status.service.name
-        if name not in self._stable_at_ns:
-            tasks = self._view.tasks_of_service(status.service.id)
-            since_ns = [
-                t.check_started_at_ns or t.healthy_at_ns or 0 for t in tasks if not t.is_terminal
-            ]
-            self._stable_at_ns[name] = (
-                self._timeline.add(max(since_ns), MIN_READY_NS) if since_ns else 0
-            )
-        return self._stable_at_ns[name]
+        tasks = (t for t in self._view.tasks_of_service(status.service.id) if not t.is_terminal)
+        since_ns = [task.check_started_at_ns or task.healthy_at_ns or 0 for task in tasks]
+        return self._timeline.add(max(since_ns), MIN_READY_NS) if since_ns else 0
 
     def failure(self) -> tuple[str, Text] | None:
         """Return the failed service and the reason, or None if the update may still succeed.
@@ -350,23 +339,16 @@ class DependencyChecker:
 
     def next_deadline_at_ns(self, changes: Sequence[ServiceChange]) -> int | None:
         """Return the earliest upcoming deadline of these changes, if any."""
-        deadlines = []
-        for change in changes:
-            for name in (
-                change.name,
-                *(dependency.on for dependency in self._dependencies_of(change.name)),
-            ):
-                status, related = self.service(name), self._changes.get(name, change)
-                if status is not None and _has_deadline(status):
-                    deadlines.append(self._deadline_at_ns(related, status))
-                elif status is not None:
-                    deadlines.append(self._stable_at(related, status))
+        deadlines, own = [], {change.name: change for change in changes}
+        for name in {*own, *(item.on for key in own for item in self._dependencies[key])}:
+            status = self.service(name)
+            if status is not None and _has_deadline(status):
+                deadlines.append(self._deadline_at_ns(own.get(name), status))
+            elif status is not None and name in own:
+                deadlines.append(self._stable_at(own[name], status))
         return min((deadline for deadline in deadlines if deadline > self._now_ns), default=None)
 
     # --------------------------------------------------------------------------- dependencies
-
-    def _dependencies_of(self, name: str) -> list[Dependency]:
-        return self._dependencies.get(name, [])
 
     def _unmet_reason(self, dependency: Dependency) -> str:
         """Return why a dependency is not met, or "" if it is met or can be skipped."""
@@ -416,11 +398,11 @@ class DependencyChecker:
     def _find_unmet_behind(self, name: str) -> str:
         """Return which of the update's services an absent service would still be waiting for."""
         if name not in self._unmet_behind:
-            graph = {key: [d.on for d in self._dependencies_of(key)] for key in self._update.absent}
+            graph = {key: [d.on for d in self._dependencies[key]] for key in self._update.absent}
             # In this order, long chains need no recursion.
             for key in (key for key in TopologicalSorter(graph).static_order() if key in graph):
                 related = (
-                    d for d in self._dependencies_of(key) if d.on in graph or d.on in self._changes
+                    d for d in self._dependencies[key] if d.on in graph or d.on in self._changes
                 )
                 self._unmet_behind[key] = next(filter(None, map(self._unmet_reason, related)), "")
         return self._unmet_behind[name]
@@ -465,11 +447,8 @@ class DependencyChecker:
 
         A running job has no deadline.
         """
-        for dependency in self._dependencies_of(change.name):
-            status, dependency_change = (
-                self.service(dependency.on),
-                self._changes.get(dependency.on),
-            )
+        for dependency in self._dependencies[change.name]:
+            status = self.service(dependency.on)
             if not dependency.is_required or not self._unmet_reason(dependency):
                 continue
             if self.is_waiting(dependency.on) or dependency.on in self._due:
@@ -481,7 +460,7 @@ class DependencyChecker:
                 continue
             if status.phase is Phase.GAVE_UP:
                 return dependency.on, _problems(status) or "its tasks have exited"
-            if reason := self._timeout_reason(dependency_change, status):
+            if reason := self._timeout_reason(self._changes.get(dependency.on), status):
                 return dependency.on, reason
         return None
 
@@ -574,12 +553,13 @@ class MonitorOverlap:
     """
 
     def __init__(
-        self, view: View, stack: Stack, update: StackUpdate, specs: Mapping[str, ServiceSpec]
+        self, view: View, stack: Stack, update: StackUpdate, *, has_handover: bool
     ) -> None:
         self._view = view
-        self._stack = stack
+        self._graph = DependencyGraph(stack.spec.dependencies)
         self._update = update
-        self._specs = specs
+        self._has_handover = has_handover
+        self._specs = by_name(stack.spec.services)
         self._changes = {change.name: change for change in update.services}
 
     def may_follow(self, status: ServiceView) -> bool:
@@ -606,53 +586,32 @@ class MonitorOverlap:
 
         A service changes together with its `owners`.
         """
-        unfinished = (self._monitored | self._upcoming).difference(owners)
-        if not (upstream := unfinished and unfinished & self._graph.find_dependencies(name)):
+        unfinished = self._unfinished.keys() - owners
+        upstream = unfinished and unfinished & self._graph.find_dependencies(name)
+        if not upstream or ((is_reversible := self._is_reversible(name)) and self._rolls_back):
             return ""
-        if not self._is_reversible(name):
-            # An unchanged service in between meets its condition before these periods even begin.
-            return min(upstream)
-        return "" if self._rolls_back else min(upstream & self._monitored, default="")
+        # A handover has its own order, in which a dependency may wait for its dependent.
+        if is_reversible or self._has_handover:
+            return min((other for other in upstream if self._unfinished[other]), default="")
+        # An unchanged service in between meets its condition before these periods even begin.
+        return min(upstream)
 
     @cached_property
-    def _graph(self) -> DependencyGraph:
-        return DependencyGraph(self._stack.spec.dependencies)
-
-    @cached_property
-    def _monitored(self) -> frozenset[str]:
-        """The changed services that have had a healthy new task, and may still fail."""
-        services = (self._view.named(Service, name) for name in self._changes)
-        return frozenset(
-            service.name
-            for service in services
+    def _unfinished(self) -> dict[str, bool]:
+        """For each update of a service that has not ended, whether its monitor period has begun."""
+        unfinished = {}
+        for service in filter(None, (self._view.named(Service, name) for name in self._changes)):
             # A canary may stay undecided for days, and holds back only its own dependents.
-            if service is not None and _is_updating(service) and service.canary is None
-            if any(
-                task.revision == service.task_revision and task.healthy_at_ns is not None
-                for task in self._view.tasks_of_service(service.id)
-            )
-        )
-
-    @cached_property
-    def _upcoming(self) -> frozenset[str]:
-        """The existing services whose updates have not ended, including those that still wait.
-
-        A handover has its own order, in which a dependency may wait for its dependent.
-        """
-        if self._has_handover:
-            return frozenset()
-        services = (self._view.named(Service, name) for name in self._changes)
-        return frozenset(
-            service.name
-            for service in services
-            if service is not None and not service.spec.mode.is_job and service.canary is None
-            if self._changes[service.name].is_waiting or _is_updating(service)
-        )
-
-    @cached_property
-    def _has_handover(self) -> bool:
-        rows = self._view.all(Service)
-        return any(row.handover and row.stack_id == self._stack.id for row in rows)
+            if service.spec.mode.is_job or service.canary is not None:
+                continue
+            if _is_updating(service):
+                unfinished[service.name] = any(
+                    task.revision == service.task_revision and task.healthy_at_ns is not None
+                    for task in self._view.tasks_of_service(service.id)
+                )
+            elif self._changes[service.name].is_waiting:
+                unfinished[service.name] = False
+        return unfinished
 
     @cached_property
     def _rolls_back(self) -> bool:
