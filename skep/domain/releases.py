@@ -168,8 +168,6 @@ def with_steps(stack: StackSpec) -> StackSpec:
 def without_steps(stack: StackSpec) -> StackSpec:
     """Return the stack without its pre-start step jobs. This is the inverse of `with_steps`."""
     names = {job.name for service in stack.services for job in step_jobs(service)}
-    if not names:
-        return stack
     return replace(
         stack,
         services=tuple(item for item in stack.services if item.name not in names),
@@ -211,9 +209,7 @@ def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
 
     A restart with no other changes does not run them.
     """
-    return bool(step_jobs(new)) and release_identity(
-        with_preserved_fields(old, new)
-    ) != release_identity(new)
+    return bool(step_jobs(new)) and not is_same_version(old, new)
 
 
 def list_image_jobs(specs: Iterable[ServiceSpec], service: ServiceSpec) -> list[str]:

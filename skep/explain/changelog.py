@@ -16,7 +16,7 @@ from skep.domain.revisions import is_same_definition, is_service_number
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import RevisionOutcome
-from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff
 from skep.explain.stacks import partial_note, with_reason
 from skep.explain.text import join_names, pluralize
@@ -162,7 +162,7 @@ def _describe_deploy(
     else:
         parts = [*_describe_services(row, before, histories), *_describe_removals(row, before)]
     if not parts and before is not None:
-        is_same = _extract_settings(before.spec) == _extract_settings(row.spec)
+        is_same = replace(before.spec, services=row.spec.services) == row.spec
         parts = ["no changes" if is_same else "stack settings"]
     return "; ".join(filter(None, (row.note, partial_note(row), *parts)))
 
@@ -214,7 +214,3 @@ def _describe_removals(row: StackRevision, before: StackRevision | None) -> Iter
             yield f"{name} removed{' (not applied)' if name in row.skipped else ''}"
         elif not row.is_automatic and not (before and name in before.skipped):
             yield f"{name} left out (not removed)"
-
-
-def _extract_settings(spec: StackSpec) -> StackSpec:
-    return replace(spec, services=())

@@ -15,7 +15,7 @@ from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, StackId, replace
 from skep.domain.checks.files import check_stack_name
 from skep.domain.messages.control import StackVerdict
-from skep.domain.revisions import is_same_release
+from skep.domain.revisions import by_name, is_same_release
 from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -150,7 +150,7 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
     Returns:
         The number of the revision that records the change, or 0 if none does.
     """
-    old = _spec_of(stack, name)
+    old = by_name(stack.spec.services).get(name)
     # Scaling can be frequent and does not create a revision.
     is_same = is_same_release(old, spec) if old and spec else old is spec
     kinds = {release.kind for release in records.list_open(tx, stack.id)}
@@ -192,11 +192,8 @@ def _is_open(tx: Transaction, current: StackRevision, name: str) -> bool:
     if not (current.is_from_docker_api and is_recent):
         return False
     before = tx.get(StackRevision, stack_revision_id(current.stack_id, current.predecessor))
-    return _spec_of(current, name) == (None if before is None else _spec_of(before, name))
-
-
-def _spec_of(row: Stack | StackRevision, name: str) -> ServiceSpec | None:
-    return next((spec for spec in row.spec.services if spec.name == name), None)
+    earlier = by_name(before.spec.services if before else ())
+    return by_name(current.spec.services).get(name) == earlier.get(name)
 
 
 def _unadopted(view: View, kind: type[R], name: str) -> Iterator[R]:
