@@ -83,7 +83,7 @@ INTERNAL: Mapping[str, str] = {
     "ReleaseWatch": "migrations suspect confirms_at_ns can_act",
     "StackRevision": (
         "predecessor is_checked principals undoes removed skipped is_from_docker_api "
-        "file_versions unconverted"
+        "file_versions unconverted updated_writers"
     ),
     "GitSource": (
         "owner_created_at_ns confirmed_commit poll_requested_at_ns release_outcome "

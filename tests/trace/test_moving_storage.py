@@ -19,6 +19,7 @@ from tests.trace.support.stacks import (
     deploy,
     history,
     request,
+    roll_back,
     run,
     service,
     shop,
@@ -33,9 +34,9 @@ _REGRESSIONS = (76, 206, 310, 372, 2177, 2262, 2450)
 NEEDS_WEB = (after("db", "web", Condition.HEALTHY),)
 
 
-def expect_confirmation(stage: Stage) -> None:
+def expect_confirmation(stage: Stage, to: int = 1) -> None:
     with pytest.raises(CallError, match="use force"):
-        stage.deploy(history(stage)[-1].spec, rollback=True, rollback_to=1, reject_downgrade=True)
+        stage.deploy(history(stage)[-to].spec, rollback=True, rollback_to=to, reject_downgrade=True)
 
 
 @pytest.mark.parametrize("seed", [*range(20), *_REGRESSIONS])
@@ -67,6 +68,36 @@ def test_failed_update_of_a_removed_database_needs_a_confirmation(
         stage.remove("db")
     run(stage)
     expect_confirmation(stage)
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_update_of_a_removed_database_needs_a_confirmation_once_its_release_is_gone(
+    stage: Stage, is_undone: bool
+) -> None:
+    for version in (1, 2):
+        deploy(stage, db(1), service("web", version))
+    stage.update(db(2))
+    run(stage)
+    stage.remove("db")
+    run(stage)
+    if is_undone:
+        roll_back(stage)
+    else:
+        for version in range(3, 14):
+            stage.update(service("web", version))
+            run(stage, 10)
+    expect_confirmation(stage)
+
+
+def test_update_of_a_database_that_a_rollback_has_removed_needs_a_confirmation(
+    stage: Stage,
+) -> None:
+    deploy(stage, service("web"))
+    deploy(stage, db(1), service("web"))
+    stage.update(db(2))
+    run(stage)
+    roll_back(stage, to=1)
+    expect_confirmation(stage, to=2)
 
 
 def test_recreated_database_that_has_not_started_needs_a_confirmation(stage: Stage) -> None:

@@ -201,6 +201,10 @@ class StackRevision(Object, frozen=True, kw_only=True):
     """
     unconverted: Confidential[bytes] = b""
     """See `Stack.unconverted`."""
+    updated_writers: tuple[str, ...] = ()
+    """The services with writable storage that got another version while this was the latest
+    revision. A rollback must know that even when the service and that release are gone.
+    """
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:

@@ -21,6 +21,7 @@ from skep.domain.storage import (
 from skep.errors import CallError, Code
 from skep.explain.stacks import downgrade_warning
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.downgrades import (
     allows_downgrade,
     last_started,
@@ -106,13 +107,24 @@ def _has_started_other_version(view: View, target: ServiceSpec) -> bool:
     )
 
 
+def record_update(tx: Transaction, stack: Stack, service: Service) -> None:
+    """Record that a service has got a new version outside a deploy, if it has storage."""
+    row = revisions_of(tx, stack)[0]
+    is_known = service.name in row.updated_writers or any(
+        spec.name == service.name and is_same_version(spec, service.spec)
+        for spec in row.spec.services
+    )
+    if not is_known and has_writable_storage(service.spec, tx.tasks_of_service(service.id)):
+        tx.update(replace(row, updated_writers=(*row.updated_writers, service.name)))
+
+
 class _Use(NamedTuple):
     """A spec that a service was given in revision `number`."""
 
     number: int
     spec: ServiceSpec
     is_known: bool = True
-    """False if it stands for an update of `spec` that was cut short, and is no longer stored."""
+    """False if it stands for an update of `spec` whose own spec may no longer be stored."""
 
 
 class StorageHistory:
@@ -210,7 +222,11 @@ class StorageHistory:
         return uses
 
     def _list_uses(self) -> Iterator[_Use]:
-        for row in revisions_of(self._view, self._stack):
+        listed: dict[str, ServiceSpec] = {}
+        for row in reversed(revisions_of(self._view, self._stack)):
+            listed |= by_name(row.spec.services)
+            updated = (listed[name] for name in row.updated_writers if name in listed)
+            yield from (_Use(row.number, spec, is_known=False) for spec in updated)
             specs = (spec for spec in row.spec.services if spec.name not in row.skipped)
             yield from (_Use(row.number, spec) for spec in specs)
         # Only releases hold the specs of single updates.

@@ -35,6 +35,7 @@ from skep.manager.workloads.resources.core.stack_revisions import list_pending, 
 from skep.manager.workloads.stacks.core.releases import records, watch
 from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.releases.deploy_scope import DeployScope
+from skep.manager.workloads.stacks.core.releases.downgrades import record_update
 
 
 class DeployOpening:
@@ -496,6 +497,8 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
     if old is None:
         _record(tx, stack, SpecChange(name=new.name, after=new.spec), new.revision)
         return new
+    if not is_same_version(old.spec, new.spec):
+        record_update(tx, stack, new)
     holder = next((r for r in records.list_open(tx, stack.id) if new.name in r.list_names()), None)
     if holder is not None and new.name not in list_unfinished(tx.base, holder, tx.now_ns):
         holder = None
