@@ -130,6 +130,47 @@ def test_rollback_skips_canaries_that_were_never_promoted(undecided: Stage, fix:
         roll_back(undecided)
 
 
+@pytest.mark.parametrize("ending", ["aborted", "replaced", "down"])
+def test_explicit_target_cannot_release_a_canary(undecided: Stage, ending: str) -> None:
+    deploy(undecided, api(2), web(3))
+    if ending == "replaced":
+        deploy(undecided, api(4), web(3))
+    else:
+        abort(undecided)
+    if ending == "down":
+        operate(undecided, take_down_stack)
+        run(undecided)
+    for number in (2, 3):
+        with pytest.raises(CallError, match="version of api that was aborted, or is not known"):
+            roll_back(undecided, number)
+    roll_back(undecided, 1)
+    assert serving(undecided) == ["1", "1"]
+
+
+def test_explicit_target_restores_a_canary_that_was_promoted_later(undecided: Stage) -> None:
+    deploy(undecided, api(2), web(3))
+    promote(undecided)
+    deploy(undecided, api(4), web(4))
+    promote(undecided)
+    roll_back(undecided, 3)
+    assert serving(undecided) == ["2", "3"]
+
+
+def test_withdrawn_version_returns_only_with_its_own_revision(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, service("api"), web(version))
+    stage.roll_back("web")
+    for version in (4, 5):
+        stage.deploy(shop(service("api", version)), partial=True)
+        run(stage)
+    with pytest.raises(CallError, match="version of web that had already been rolled back"):
+        roll_back(stage, 4)
+    roll_back(stage)
+    assert serving(stage) == ["4", "1"]
+    roll_back(stage, 2)
+    assert serving(stage) == ["1", "2"]
+
+
 def test_rollback_of_a_fix_keeps_a_hotfix_from_before_it(undecided: Stage) -> None:
     deploy(undecided, api(2), web(3))
     deploy(undecided, api(4), web(3))
@@ -154,6 +195,7 @@ def test_abort_ends_a_canary_of_the_version_that_its_release_started_from(stage:
 
 
 def test_explicit_target_restores_the_whole_revision(undecided: Stage) -> None:
+    promote(undecided)
     deploy(undecided, api(3), web(3))
     promote(undecided)
     undecided.update(web(4))

@@ -109,6 +109,8 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
         rows = [row for row in revisions_of(tx, stack) if _without_digests(row.spec) == target]
         rows.sort(key=lambda row: (row.number != request.rollback_to, row.spec != spec))
         unchecked = [row.spec for row in rows if not row.is_checked]
+        if rows:
+            undo.check_target(tx, stack, rows[0])
         undone = undo.list_later(tx, stack, rows[0]) if rows else ()
         scope = DeployScope(spec, not unchecked, restored=rows[0] if rows else None, undone=undone)
     if request.rollback_token not in ("", identify_rollback(tx, stack, scope)):

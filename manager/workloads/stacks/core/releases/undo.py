@@ -16,17 +16,26 @@ from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import is_same_version, step_jobs
 from skep.domain.revisions import by_name, is_same_definition
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import Revision, Service, Volume
 from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import write_same_storage
 from skep.errors import Rejected
+from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.groups import pair_counts
-from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.stack_revisions import list_service_history, revisions_of
 from skep.manager.workloads.stacks.core.releases import records
+
+_UNPROMOTED = (
+    None,
+    RevisionOutcome.ABORTED,
+    RevisionOutcome.NEVER_PROMOTED,
+    RevisionOutcome.FAILED,
+)
 
 
 @dataclass(frozen=True)
@@ -80,6 +89,44 @@ def list_later(view: View, stack: Stack, target: StackRevision) -> tuple[Release
     """
     rows = () if target.outcome is not None else records.list_releases(view, stack.id)
     return tuple(row for row in rows if row.predecessor and row.number > target.number)
+
+
+def check_target(view: View, stack: Stack, target: StackRevision) -> None:
+    """Raise CallError if a revision declares a version that a rollback must not bring back.
+
+    A revision also repeats what the stack file has declared for the services that it did not
+    change, whatever has become of those versions.
+    """
+    listed = by_name(stack.spec.services)
+    releases = (row for row in view.releases_of(stack.id) if row.predecessor)
+    committed = [change.before for row in releases for change in row.changes if change.before]
+    for spec in target.spec.services:
+        service = records.find_service(view, stack.id, spec.name)
+        history = [] if service is None else list_service_history(view, service)
+        released = [row.spec for row in history if row.outcome not in _UNPROMOTED]
+        released += (old for old in committed if old.name == spec.name)
+        if service is None:
+            released.append(listed.get(spec.name, spec))
+        if spec.canary.is_enabled and not any(is_same_version(old, spec) for old in released):
+            problem = "was aborted, or is not known to have been promoted"
+        elif _was_withdrawn(spec, history, target.number):
+            problem = "had already been rolled back"
+        else:
+            continue
+        raise failed_precondition(
+            f"revision {target.number} declares a version of {spec.name} that {problem}; choose "
+            "another revision, deploy that version again, or restore each of the other services: "
+            f"skep service rollback SERVICE --to {target.number}"
+        )
+
+
+def _was_withdrawn(spec: ServiceSpec, history: Sequence[Revision], number: int) -> bool:
+    """Return whether a service had a version rolled back by revision `number`, and lacks it now."""
+    earlier = [row for row in history if row.number <= number]
+    last = next((row for row in earlier if is_same_version(row.spec, spec)), None)
+    if last is None or last is earlier[0] or is_same_version(history[0].spec, spec):
+        return False
+    return last.outcome is RevisionOutcome.ROLLED_BACK
 
 
 def restore(
