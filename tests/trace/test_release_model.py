@@ -48,12 +48,27 @@ REGRESSIONS = {
     "a service's rollback leaves its earlier change to be undone": (
         "deploy db,api; deploy db,api; roll_back_service db; roll_back db"
     ),
+    "a writer with no task to stop counts as started once it is assigned": (
+        "deploy_part db crashing; stall db; deploy_part db,api; abort api; unstall db"
+    ),
+    "a canary does not cancel the task that a rollback is starting": (
+        "deploy api; promote api; stall api; roll_back_to api; deploy api; unstall api"
+    ),
+    "two rollbacks of a waiting service cancel each other out": (
+        "update web; deploy web,api; roll_back_service web; roll_back_service web; roll_back web"
+    ),
+    "a rollback skips a version to which an earlier one has failed to return": (
+        "deploy db,extra missing; roll_back_to db; deploy db; roll_back db"
+    ),
+    "a hotfix's revision does not release an aborted canary": (
+        "deploy api; deploy_part web; abort api; roll_back_to web"
+    ),
 }
 
 # Each rule has the code to replace, its replacement, and a seed that notices.
 ABLATIONS: dict[str, tuple[object, str, object, int]] = {
     "releases are independent": (opening.DeployOpening, "_touches", lambda *_: True, 14),
-    "the latest request wins": (opening.DeployOpening, "_touches", lambda *_: False, 9),
+    "the latest request wins": (opening.DeployOpening, "_touches", lambda *_: False, 18),
     "an update joins an unfinished deploy": (opening, "_join", lambda *args, **_: args[3], 18),
     "a finished service leaves its release": (opening, "_detach", lambda *_: None, 14),
     "what is committed separately can be undone": (
@@ -65,6 +80,7 @@ ABLATIONS: dict[str, tuple[object, str, object, int]] = {
     "a single update can be undone": (opening, "_record", lambda *_: None, 4),
     "a service's rollback is not undone again": (records, "forget", lambda *_: False, 79),
     "an explicit target undoes later releases": (undo, "list_later", lambda *_: (), 77),
+    "an explicit target releases no canary": (undo, "check_target", lambda *_: None, 1),
     "what was committed last is undone first": (
         records,
         "list_releases",

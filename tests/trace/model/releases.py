@@ -33,6 +33,8 @@ class Service:
     has_failed: bool = False
     is_stalled: bool = False
     """Its node prepares no new task."""
+    is_restoring: bool = False
+    """A task of `released` is on its way, and a canary does not cancel it."""
 
 
 @dataclass(eq=False)
@@ -46,6 +48,7 @@ class Release:
     waiting: set[str] = field(default_factory=set)
     keep: bool = False
     is_paused: bool = False
+    failed: str = ""
     is_withdrawn: bool = False
     """A user has rolled back one of its services, so only a deploy resumes it."""
 
@@ -62,6 +65,9 @@ class Model:
         """The number of the current request."""
         self.data = 1
         """The last version that has started on the volume, or that a user has rolled back to."""
+        self.withdrawn: set[tuple[str, int]] = set()
+        """The versions that have been rolled back, and not applied again."""
+        self._promoted = {1}
         self._dependencies = dependencies
         self._open: list[Release] = []
         self._history: list[Release] = []
@@ -93,6 +99,7 @@ class Model:
         """Promote the canary."""
         service = self.services[CANARY]
         service.serving, service.released, service.canary = service.canary, service.canary, 0
+        self._promoted.add(service.released)
 
     def abort(self) -> None:
         """Abort the canary."""
@@ -110,12 +117,22 @@ class Model:
                 if {self.get_requested(name), self.services[name].target} != {version}
             }
             is_useful = changes or any(r.is_paused and r in self._open for r in undone)
-            if is_useful and changes.isdisjoint(self.crashing):
+            earlier = (r for r in self._history if r.kind == "rollback" and r not in undone)
+            failed = {(r.failed, r.after[r.failed]) for r in earlier if r.failed in r.after}
+            if is_useful and changes.isdisjoint(self.crashing | failed):
                 self._undo(undone, versions)
                 return True
         return False
 
-    def roll_back_to(self, number: int, versions: Versions) -> None:
+    def can_restore(self, versions: Versions, withdrawn: set[tuple[str, int]]) -> bool:
+        """Return whether `--to` accepts a revision, before which some versions were `withdrawn`."""
+        return not any(
+            (name, version) in withdrawn or (name == CANARY and version not in self._promoted)
+            for name, version in versions.items()
+            if version != self.services[name].target
+        )
+
+    def roll_back_to(self, number: float, versions: Versions) -> None:
         """Restore the revision that request `number` has created."""
         later = [release for release in self._history if release.number > number]
         self._undo([] if number in self._abandoned else later, versions)
@@ -128,7 +145,9 @@ class Model:
         if release := self._find_unfinished_deploy(name):
             release.after[name], release.is_paused, release.is_withdrawn = version, True, True
             release.waiting.discard(name)
-        elif last and not service.has_undone:
+        elif last and (
+            not service.has_undone or (last.is_withdrawn and last.before[name] == version)
+        ):
             if last.before[name] == version:
                 self._detach(last, name)
             elif last in self._open:
@@ -162,6 +181,10 @@ class Model:
                 new.waiting |= old.waiting
             else:
                 old.is_paused &= not is_replaced
+                for name in (n for n, v in old.after.items() if is_replaced and not v):
+                    new.before.setdefault(name, self.services[name].released)
+                    new.after.setdefault(name, 0)
+                    shared.add(name)
                 for name in shared:
                     self._commit_separately(old, name)
         self._open.append(new)
@@ -190,6 +213,7 @@ class Model:
         if release and name in release.waiting:
             release = None
         if release and not release.is_paused:
+            release.failed = name
             self._fail_release(release)
         is_kept = name == STORAGE or (release and release.keep and name != CANARY)
         if service.has_failed and service.target != service.released and not is_kept:
@@ -198,7 +222,10 @@ class Model:
                 self._discard(release)
 
     def _fail_release(self, release: Release) -> None:
-        versions = dict(release.before)
+        versions, writer = dict(release.before), self.services[STORAGE]
+        if writer.is_stalled and not writer.serving and not writer.has_failed:
+            # With no task to stop first, its node may start the new one at any time.
+            self.data = writer.target
         is_partial = versions.get(STORAGE, self.data) != self.data
         if is_partial:
             versions[STORAGE] = self.data
@@ -303,13 +330,15 @@ class Model:
         if version != service.target:
             service.target, service.canary, service.previous = version, 0, service.released
             service.has_undone = False
+            self.withdrawn.discard((name, version))
         service.has_failed = False
 
     def _restore(self, name: str, version: int) -> None:
         service = self.services[name]
         if version != service.target:
+            self.withdrawn = {*self.withdrawn, (name, service.target)} - {(name, version)}
             service.target, service.canary, service.previous = version, 0, 0
-            service.released = version
+            service.released, service.is_restoring = version, name == CANARY
             self.data = version if name == STORAGE else self.data
         service.has_failed = False
 
@@ -317,6 +346,10 @@ class Model:
         """Start a service's target version if that is due. Return False if it is going to fail."""
         service = self.services[name]
         version = service.target
+        if service.is_restoring and not service.is_stalled:
+            service.is_restoring = False
+            if (name, service.released) not in self.missing:
+                service.serving = service.released
         if version == service.serving:
             service.released = version
             self.data = version if name == STORAGE else self.data

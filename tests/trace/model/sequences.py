@@ -106,15 +106,15 @@ class Run:
         self._stage.store.on_commit, LiveIndex.passes_per_check = lambda _: None, None
         self._stage.register("n1")
         self._file = dict.fromkeys(NAMES, 1)
-        self._requests = {1: 1}
-        """The number of the step that has created each stack revision."""
+        self._revisions: dict[int, tuple[float, set[tuple[str, int]]]] = {1: (1, set())}
+        """The step that has created each stack revision, and the versions withdrawn by then."""
         self._stage.deploy(self._build_stack())
         self._settle()
 
     def take(self, step: Step) -> None:
         """Take a step, and compare the versions that are then served."""
         model, stage = self._model, self._stage
-        model.number, revision = step.number, stage.stack().revision
+        model.number = step.number
         self.steps.append(step)
         try:
             description = getattr(self, f"_{step.action}")(step)
@@ -123,10 +123,13 @@ class Run:
         if not description:
             self.steps.pop()
             return
-        if stage.stack().revision != revision:
-            self._requests[stage.stack().revision] = step.number
+        self._revisions.setdefault(stage.stack().revision, (step.number, set(model.withdrawn)))
         model.settle()
         self._settle()
+        # An automatic rollback comes between two steps.
+        self._revisions.setdefault(
+            stage.stack().revision, (step.number + 0.5, set(model.withdrawn))
+        )
         actual = {name: set(map(int, stacks.commands(stage, name))) for name in NAMES}
         self.log.append(f"{step.number}: {description} -> {_describe(actual)}")
         expected = {name: {s.serving, s.canary} - {0} for name, s in model.services.items()}
@@ -202,16 +205,23 @@ class Run:
         return "rollback"
 
     def _roll_back_to(self, step: Step) -> str:
-        rows = [row for row in stacks.history(self._stage)[1:] if row.number in self._requests]
+        rows = [row for row in stacks.history(self._stage)[1:] if row.number in self._revisions]
         if not rows:
             return ""
         row, data = rows[step.choice % len(rows)], self._model.data
         versions = {spec.name: int(spec.task.run.command[1]) for spec in row.spec.services}
-        if any(self._get_flaw(name, version) for name, version in versions.items()):
-            return ""
-        self._model.roll_back_to(self._requests[row.number], dict.fromkeys(NAMES, 0) | versions)
+        number, withdrawn = self._revisions[row.number]
+        if not self._model.can_restore(versions, withdrawn):
+            try:
+                self._send_rollback(row.spec, data, rollback_to=row.number)
+            except CallError as error:
+                if "declares a version" not in error.message:
+                    raise
+                return f"rejected rollback to step {number}"
+            raise Disagreement(f"a rollback to step {number} is accepted")
+        self._model.roll_back_to(number, dict.fromkeys(NAMES, 0) | versions)
         self._send_rollback(row.spec, data, rollback_to=row.number)
-        return f"rollback to step {self._requests[row.number]}"
+        return f"rollback to step {number}"
 
     def _send_rollback(self, spec: StackSpec, data: int, **options: Any) -> None:
         """Roll the stack back, and confirm a downgrade from version `data` only when asked."""
