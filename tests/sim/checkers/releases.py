@@ -49,7 +49,7 @@ class ReleaseChecker:
         self.requested: set[Mark] = set()
         """The versions that the operator has deployed since they were last withdrawn."""
         self.released: set[Mark] = set()
-        """The versions that were promoted, were named in a rollback, or have replaced all tasks."""
+        """The promoted canaries, and other versions that were named in a rollback or rolled out."""
         self.last_steps: dict[str, int] = {}
         """The step that last changed each service."""
         self.joined_step = 0
@@ -58,6 +58,13 @@ class ReleaseChecker:
         """The service whose canary the operator may be aborting."""
         self.whole_specs: set[frozenset[Mark]] = set()
         """The marks of each spec that a service has had, or that a rollback has named."""
+        self.targets: dict[int, int] = {}
+        """The revisions that the operator has named in a rollback, with the last such step."""
+        self._origins: dict[int, int] = {}
+        """The last step with an edit when each revision number was first used."""
+        self._changed: dict[int, set[str]] = {}
+        """The services that each revision number has changed, or was meant to."""
+        self._listed: set[Mark] = set()
         self._withdrawn: set[Mark] = set()
         self._failed: set[Mark] = set()
         """The versions with a task that has failed, which injected faults also cause."""
@@ -81,6 +88,10 @@ class ReleaseChecker:
         ] or [row.note for row in created if isinstance(row, Revision) and row.spec.name in names]
         if notes and all(note.startswith("automatic rollback") for note in notes):
             self._check_undo(changes, tables, names, self._withdrawn | self._failed)
+        self._observe_revisions(created, names)
+        for new in (row for row in created if isinstance(row, StackRevision)):
+            if _has_service(new.spec, names) and new.note.startswith("rollback"):
+                self._check_manual_undo(new, changes)
         rollbacks = {
             row.number
             for row in created
@@ -98,6 +109,31 @@ class ReleaseChecker:
         for id_ in {change.row.service_id for change in changes if isinstance(change.row, Task)}:
             if (row := tables.get(Service, id_)) is not None and not row.is_removing:
                 self._check_share(row, tables)
+
+    def _observe_revisions(self, created: Iterable[object], owned: set[str]) -> None:
+        for row in created:
+            if isinstance(row, Revision) and row.spec.name in owned:
+                names = {row.spec.name}
+            elif isinstance(row, StackRevision) and _has_service(row.spec, owned):
+                previous, self._listed = self._listed, list_marks(row.spec.services)
+                names = {name for name, _ in previous ^ self._listed}
+            else:
+                continue
+            self._origins.setdefault(row.number, max(self.steps.values()))
+            self._changed.setdefault(row.number, set()).update(names)
+
+    def _check_manual_undo(self, rollback: StackRevision, changes: Sequence[Change]) -> None:
+        """Check that a rollback without a target keeps the steps after those that it announces."""
+        if rollback.restores in self.targets:
+            return
+        own = {name for number in rollback.undoes for name in self._changed.get(number, ())}
+        origins = (self._origins.get(number, 0) for number in rollback.undoes)
+        limit = max((self.joined_step, *self.targets.values(), *origins))
+        for change in changes:
+            match change.old, change.row:
+                case Service() as old, Service() as new if new.revision == rollback.number:
+                    if new.stack_id == rollback.stack_id and new.name not in own:
+                        self._check_kept(self._list_lost([old.spec], [new.spec]), limit)
 
     def _check_spec(self, old: object, service: Service) -> None:
         """Check that only a user brings back a version that was never released."""
@@ -150,6 +186,9 @@ class ReleaseChecker:
         lost |= self._list_lost(old_stack.spec.services, stack.spec.services)
         names = {spec.name for spec in old_stack.spec.services}
         lost |= {(spec.name, PRUNED) for spec in stack.spec.services if spec.name not in names}
+        self._check_kept(lost, limit)
+
+    def _check_kept(self, lost: set[Mark], limit: int) -> None:
         for mark in sorted(lost):
             if self.steps.get(mark, 0) > limit:
                 self._fail(f"undoing step {limit} has undone {mark} of a later step")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from skep.domain.releases import step_parent
 from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Revision, Service
-from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import has_writable_storage
@@ -69,11 +69,12 @@ class StackRollbackChecker:
         ]
         for row in created:
             if isinstance(row, StackRevision) and row.note.startswith(_AUTOMATIC):
-                failed = [other for other in abandoned if other.stack_id == row.stack_id]
-                # A command may also contain a user's rollback of another deploy.
-                if len(failed) == 1:
-                    self._check_services(failed[0], row)
-                    self._check_specs(failed[0], row, tables)
+                self._check_causes(abandoned, created)
+                failed = tables.get(StackRevision, stack_revision_id(row.stack_id, row.undoes[0]))
+                # A job's retry has the number of a revision that stays.
+                if failed is not None and failed.outcome in _UNDONE:
+                    self._check_services(failed, row)
+                    self._check_specs(failed, row, tables)
                 self._record(row, [new for new in created if isinstance(new, Revision)], tables)
         for row in created:
             if isinstance(row, Service) and (stack := tables.get(Stack, row.stack_id or "")):
@@ -104,6 +105,14 @@ class StackRollbackChecker:
             case Stack() as old, Stack() as new if old.revision != new.revision:
                 if old.complete_revision == old.revision:
                     self._bases[new.id, new.revision] = old
+
+    def _check_causes(self, abandoned: Sequence[StackRevision], created: Sequence[object]) -> None:
+        """Check that each revision that is now shown as rolled back has its rollback."""
+        rollbacks = (row for row in created if isinstance(row, StackRevision))
+        undone = {(row.stack_id, number) for row in rollbacks for number in row.undoes}
+        for row in abandoned:
+            if (row.stack_id, row.number) not in undone:
+                self._fail(f"revision {row.number} is rolled back, but no rollback undoes it")
 
     def _check_services(self, failed: StackRevision, rollback: StackRevision) -> None:
         """Check that the stack loses the services that a deploy added, and regains the others."""

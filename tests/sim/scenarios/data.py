@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
 from functools import partial
 
 import pytest
@@ -15,7 +15,7 @@ from skep.client.errors import ClientError
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import ResolveImage
-from skep.domain.rows.objects import Service, Volume
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import Placement, StackSpec
 from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
@@ -33,8 +33,7 @@ STORM_S = 60.0
 # Some outages end before a fenced task may be replaced, and some after.
 OUTAGE_S = (5.0, 45.0)
 REPAIRS = 3
-# Includes up to 200 s for which a task must stay healthy after a crash loop.
-REPAIRED_WITHIN_S = 240
+REPAIRED_WITHIN_S = 90
 
 
 async def data_storm(world: World) -> None:
@@ -192,7 +191,7 @@ async def repair_databases(cluster: SimCluster, operator: DataOperator) -> None:
             errors.append(str(error))
             await asyncio.sleep(IMMEDIATE_S)
             continue
-        for _ in range(REPAIRED_WITHIN_S):
+        for _ in _count_repair_seconds(cluster, operator):
             await asyncio.sleep(1.0)
             if not _describe(cluster, operator):
                 return
@@ -202,6 +201,14 @@ async def repair_databases(cluster: SimCluster, operator: DataOperator) -> None:
             break
     problems = (*errors, *_describe(cluster, operator))
     raise Violation(f"not converged: {'; '.join(problems)}")
+
+
+def _count_repair_seconds(cluster: SimCluster, operator: DataOperator) -> Iterator[int]:
+    """Yield the seconds of a repair, and then those that healthy tasks need after a crash loop."""
+    yield from range(REPAIRED_WITHIN_S)
+    tasks = (task for task in read_tables(cluster).all(Task) if operator.owns(task.service_name))
+    periods_ns = (task.steady_after_ns for task in tasks if task.status.is_available)
+    yield from range(max(periods_ns, default=0) // SECOND_NS + 1)
 
 
 def _needs_decision(cluster: SimCluster) -> bool:

@@ -241,7 +241,10 @@ class ReleaseOperator:
 
     async def _restore(self) -> None:
         row = self._rng.choice(await self._client.stacks.history(NAME))
-        self._checker.released |= set(map(version_of, row.spec.services))
+        self._checker.released |= {
+            version_of(s) for s in row.spec.services if s.name not in CANARIES
+        }
+        self._checker.targets[row.number] = self._step
         self._checker.whole_specs |= {frozenset(list_marks([spec])) for spec in row.spec.services}
         await self._client.stacks.rollback(NAME, row.number)
         self._edited.clear()
