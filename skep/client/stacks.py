@@ -84,7 +84,7 @@ def build_release(
         specs: The new specs of the services.
         with_jobs: Keep the jobs that share an image with the services.
     """
-    stack, update = view.stack, view.stack.unfinished_update
+    stack, update = view.stack, view.stack.update
     pending = {change.name for change in (update.services if update else ()) if change.is_pending}
     current = [item.service.spec for item in view.services if not item.service.is_removing]
     current += (spec for spec in stack.spec.services if spec.name in pending)

@@ -40,6 +40,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.services.listening import find_policy, record_listening
 from skep.manager.workloads.stacks.core.handover.storage import is_same_application
+from skep.manager.workloads.stacks.core.releases import records, rollback
 from tests.trace.support.events import stage, status_of
 from tests.trace.support.stacks import (
     CRASHING,
@@ -555,6 +556,19 @@ def test_an_unfinished_rename_allows_a_hotfix_but_no_second_rename(
     finish(stage)
     release("third", 1, 2)
     finish(stage)
+
+
+def test_the_rollback_of_a_hotfix_does_not_hide_an_unfinished_rename(stage: Stage) -> None:
+    start(stage, [], app("web", mounts=(DATA,)), app("api"))
+    deploy(stage, app("site", mounts=(DATA,)), app("api"), app("slow"))
+    run(stage, 8, stalled=("slow",))
+    deploy(stage, app("site", mounts=(DATA,)), app("api", CRASHING), app("slow"))
+    run(stage, 1, stalled=("slow", "api"))
+    hotfix = records.list_open(stage.store.tables, stage.stack().id)[0]
+    stage.store.commit(lambda tx: rollback.fail(tx, hotfix, "api", "it has crashed"))
+    assert stack_update(stage).state is UpdateState.ROLLBACK_STARTED
+    with pytest.raises(CallError, match="handover of revision 2"):
+        deploy(stage, app("third", mounts=(DATA,)), app("api"), app("slow"))
 
 
 def test_a_release_is_rolled_back_after_its_handovers_have_switched(stage: Stage) -> None:

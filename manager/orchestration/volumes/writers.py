@@ -11,6 +11,7 @@ from collections.abc import Container, Iterator, Mapping
 from skep.domain.base import NodeId
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.releases import list_on_trial
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
@@ -150,9 +151,10 @@ def _find_own_target(
     view: View, service: Service, targets: Mapping[str, ServiceSpec]
 ) -> ServiceSpec | None:
     """Return the spec that a service will have, or None if a release is going to prune it."""
-    stack = view.get(Stack, service.stack_id or "")
-    update = None if stack is None else stack.unfinished_update
-    is_pruned = update is not None and service.name in update.removed
+    updates = list_on_trial(view.releases_of(service.stack_id or ""))
+    if (stack := view.get(Stack, service.stack_id or "")) and stack.unconverted:
+        updates += filter(None, (stack.unfinished_update,))
+    is_pruned = any(service.name in update.removed for update in updates)
     return None if is_pruned else targets.get(service.name, service.spec)
 
 

@@ -95,3 +95,8 @@ def list_active(releases: Iterable[Release]) -> list[StackUpdate]:
     """
     rows = sorted(releases, key=lambda row: row.position)
     return [row.status for row in rows if row.kind is not ReleaseKind.UPDATE and row.is_advancing]
+
+
+def list_on_trial(releases: Iterable[Release]) -> list[StackUpdate]:
+    """Return the statuses of the open releases, except for automatic rollbacks."""
+    return [row.status for row in releases if row.is_open and row.status.state.is_on_trial]

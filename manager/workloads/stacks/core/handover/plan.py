@@ -17,7 +17,9 @@ from skep.domain.groups import find_groups
 from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandover, Successor
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
+from skep.domain.rows.releases import list_on_trial
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import DependencyGraph, find_reachable
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import Claim
@@ -312,8 +314,10 @@ def reject_chains(view: View, stack: Stack, spec: StackSpec, planned: Handovers)
     A deploy may continue an unfinished handover, or reverse it. Call this before `planned` is
     recorded.
     """
-    unfinished, update = find_unfinished(view, stack), stack.unfinished_update
-    removed, changed = (update.removed, update.list_names()) if update else ((), set())
+    updates = list_on_trial(view.releases_of(stack.id))
+    unfinished = find_unfinished(view, stack, updates)
+    removed = {name for update in updates for name in update.removed}
+    changed = {name for update in updates for name in update.list_names()}
     for old, new in _list_pairs(spec, planned):
         # After a switch, any service that the release has changed may have been the predecessor.
         is_successor = old in unfinished and old not in removed
@@ -365,15 +369,14 @@ def _reject_deadlocks(view: View, spec: StackSpec, handovers: Handovers) -> None
                 )
 
 
-def find_unfinished(view: View, stack: Stack) -> dict[str, int]:
+def find_unfinished(view: View, stack: Stack, updates: Sequence[StackUpdate]) -> dict[str, int]:
     """Return the services in unfinished handovers, each with the revision that started it."""
     handovers = {row.name: row.handover for row in list_services(view, stack.id) if row.handover}
-    update = stack.unfinished_update
-    changes, removed = (update.services, update.removed) if update else ((), ())
+    changes = [change for update in updates for change in update.services]
     numbers = {change.name: change.revision for change in changes if change.revision}
     unfinished = {}
     # A predecessor that has stopped or given everything up no longer names its successors.
-    if any(_has_left(view.named(Service, name)) for name in removed):
+    if any(_has_left(view.named(Service, name)) for update in updates for name in update.removed):
         created = (change.name for change in changes if change.before is None)
         unfinished = {name: numbers.get(name, stack.revision) for name in created}
     for old, new in _list_pairs(stack.spec, handovers):

@@ -147,7 +147,8 @@ class _StackReader:
         if update.state.is_rollback:
             yield self._read_rollback(update)
         elif not old["update"].get("is_restart"):
-            yield from self._resume(old["update"], pause=bool(find_unfinished(self._tx, stack)))
+            handing_over = find_unfinished(self._tx, stack, (update,))
+            yield from self._resume(old["update"], pause=bool(handing_over))
         elif update.state.is_active:
             yield self._build(ReleaseKind.RESTART, stack.revision, update)
         if "suspended_update" in old:
