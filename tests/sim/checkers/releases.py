@@ -111,7 +111,7 @@ class ReleaseChecker:
                 self._check_share(row, tables)
 
     def _observe_revisions(self, created: Iterable[object], owned: set[str]) -> None:
-        for row in created:
+        for row in (row for row in created if isinstance(row, Revision | StackRevision)):
             if isinstance(row, Revision) and row.spec.name in owned:
                 names = {row.spec.name}
             elif isinstance(row, StackRevision) and _has_service(row.spec, owned):
