@@ -147,6 +147,16 @@ def test_explicit_target_cannot_release_a_canary(undecided: Stage, ending: str) 
     assert serving(undecided) == ["1", "1"]
 
 
+def test_rollback_of_a_stack_that_is_down_does_not_release_its_canary(undecided: Stage) -> None:
+    deploy(undecided, api(2), web(3))
+    operate(undecided, take_down_stack)
+    run(undecided)
+    with pytest.raises(CallError, match="version of api"):
+        roll_back(undecided, 3)
+    roll_back(undecided)
+    assert serving(undecided) == ["1", "1"]
+
+
 def test_explicit_target_restores_a_canary_that_was_promoted_later(undecided: Stage) -> None:
     deploy(undecided, api(2), web(3))
     promote(undecided)

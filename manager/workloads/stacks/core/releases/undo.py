@@ -97,7 +97,7 @@ def check_target(view: View, stack: Stack, target: StackRevision) -> None:
     A revision also repeats what the stack file has declared for the services that it did not
     change, whatever has become of those versions.
     """
-    listed = by_name(stack.spec.services)
+    listed = _list_standing(view, stack)
     releases = (row for row in view.releases_of(stack.id) if row.predecessor)
     committed = [change.before for row in releases for change in row.changes if change.before]
     for spec in target.spec.services:
@@ -135,7 +135,7 @@ def restore(
     """Undo releases, which are sorted latest first. The `retained` specs stay in the stack."""
     changes = {change.name: change for release in releases for change in release.changes}
     restored = {name: _get_declared(change) for name, change in changes.items()}
-    specs = {**by_name((*stack.spec.services, *retained)), **restored}
+    specs = {**_list_standing(view, stack), **by_name(retained), **restored}
     origin = next((row for row in reversed(releases) if row.settings), None)
     old = stack.spec if origin is None or origin.settings is None else origin.settings
     ids, reverted = {release.id for release in releases}, set(changes)
@@ -177,6 +177,16 @@ def restore(
         is_checked=history[0].is_checked and base.is_checked,
         conflict=next(conflicts, "") or _find_invalidity(spec),
     )
+
+
+def _list_standing(view: View, stack: Stack) -> dict[str, ServiceSpec]:
+    """Return the stack's specs, without the canaries that taking it down has cut short."""
+    specs = by_name(stack.spec.services)
+    releases = records.list_releases(view, stack.id) if stack.is_down else []
+    for name, change in {c.name: c for row in reversed(releases) for c in row.changes}.items():
+        if name in specs and specs[name].canary.is_enabled and change.before == change.after:
+            specs[name] = _get_declared(change) or specs[name]
+    return specs
 
 
 def _get_declared(change: SpecChange) -> ServiceSpec | None:
