@@ -11,6 +11,8 @@ from skep.manager.workloads.stacks.core.releases.dependencies import DependencyC
 from tests.trace.model.sequences import Run, Step, find_disagreement
 
 SEQUENCES = 60
+# Seeds in which a deploy retries the bad version of an explicit target. They depend on the weights.
+RETRIED_TARGETS = (20581, 21191, 21364)
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {
@@ -99,7 +101,7 @@ ABLATIONS: dict[str, tuple[object, str, object, int]] = {
 }
 
 
-@pytest.mark.parametrize("seed", range(SEQUENCES))
+@pytest.mark.parametrize("seed", [*range(SEQUENCES), *RETRIED_TARGETS])
 def test_random_sequence(seed: int) -> None:
     assert not (report := find_disagreement(seed)), report
 

@@ -119,7 +119,11 @@ class Model:
             is_useful = changes or any(r.is_paused and r in self._open for r in undone)
             earlier = (r for r in self._history if r.kind == "rollback" and r not in undone)
             failed = {(r.failed, r.after[r.failed]) for r in earlier if r.failed in r.after}
-            if is_useful and changes.isdisjoint(self.crashing | failed):
+            if (
+                is_useful
+                and changes.isdisjoint(self.crashing)
+                and failed.isdisjoint(versions.items())
+            ):
                 self._undo(undone, versions)
                 return True
         return False
