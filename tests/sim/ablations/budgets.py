@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +24,7 @@ from tests.sim.ablations.ablation import Ablation
 from tests.sim.scenarios.budgets import SCRIPTED
 
 EXCEEDED = ("exceeds the disruption budget",)
+NEVER_NS = 2**62
 UNSAFE = ("it is not safe to stop",)
 
 
@@ -33,6 +35,16 @@ def _skip_check_in_rollback(patch: pytest.MonkeyPatch) -> None:
         return None if availability._is_automatic_rollback(snapshot) else find(snapshot, task)
 
     patch.setattr(disruptions, "find_check", find_check)
+
+
+def _trust_stored_statuses(patch: pytest.MonkeyPatch) -> None:
+    doubt = availability._doubt
+
+    def trusting(snapshot: Snapshot, *arguments: Any) -> availability.Outage | None:
+        heard = dataclasses.replace(snapshot, silent_ns=lambda task: snapshot.silent_ns(task) or 0)
+        return doubt(heard, *arguments)
+
+    patch.setattr(availability, "_doubt", trusting)
 
 
 def _returning(owner: object, name: str, result: Any) -> Callable[[pytest.MonkeyPatch], None]:
@@ -59,16 +71,16 @@ BUDGETS = {
         _reusing_plans, SCRIPTED["group drains"], range(11, 27), EXCEEDED
     ),
     "a new leader does not trust stored availability": Ablation(
-        _returning(availability, "is_unconfirmed", False), SCRIPTED["failover"], range(8), EXCEEDED
+        _trust_stored_statuses, SCRIPTED["failover"], range(8), EXCEEDED
     ),
     "a member on a node that missed a heartbeat is unavailable": Ablation(
-        _returning(availability, "has_missed_heartbeat", False),
+        lambda patch: patch.setattr(availability, "MISSED_HEARTBEAT_NS", NEVER_NS),
         SCRIPTED["loss during update"],
         range(12),
         EXCEEDED,
     ),
     "an operation starts only after the members' nodes have been in contact": Ablation(
-        _returning(availability, "predates", False), SCRIPTED["recent loss"], range(4), EXCEEDED
+        _returning(disruptions, "_requested_at_ns", 0), SCRIPTED["recent loss"], range(4), EXCEEDED
     ),
     "an unready member is unavailable": Ablation(
         lambda patch: patch.setattr(availability, "is_available", _is_running),
@@ -107,7 +119,10 @@ BUDGETS = {
         UNSAFE,
     ),
     "the result of a safe-to-stop check expires": Ablation(
-        _returning(disruptions, "is_expired", False), SCRIPTED["late result"], range(4), UNSAFE
+        lambda patch: patch.setattr(disruptions, "RESULT_VALID_NS", NEVER_NS),
+        SCRIPTED["late result"],
+        range(4),
+        UNSAFE,
     ),
     "an automatic rollback waits for the safe-to-stop check": Ablation(
         _skip_check_in_rollback, SCRIPTED["unsafe rollback"], range(2), UNSAFE

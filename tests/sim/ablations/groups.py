@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.rows.objects import Task
 from skep.manager.orchestration.orchestrator.core import (
+    disruptions,
     eviction,
     following,
     progress,
@@ -16,7 +17,6 @@ from skep.manager.orchestration.orchestrator.core import (
     slots,
     snapshot,
 )
-from skep.manager.orchestration.orchestrator.core.disruptions import Wait
 from skep.manager.orchestration.orchestrator.core.membership import Membership
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.orchestrator.core.watchers import Watchers
@@ -104,12 +104,12 @@ GROUPS = {
         _ignore_other_instances, "no overlap", "alongside"
     ),
     "an owner's stop is subject to the budget of a dependent": _ablate(
-        _replace(following, "_check_dependent", lambda *_: ([], Wait())),
+        _replace(disruptions, "_list_relatives", lambda _: []),
         "budget of a dependent",
         "only slots",
     ),
     "a dependent's stop is subject to the budget of an owner": _ablate(
-        _replace(following, "_check_owner", lambda *_: ([], Wait())),
+        _replace(disruptions, "_list_relatives", lambda _: []),
         "budget of an owner",
         "only slots",
     ),

@@ -16,11 +16,11 @@ from typing import NamedTuple
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.manager.orchestration.orchestrator.core.desired_slots import desired_slots
-from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, slots_of
+from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, is_running, slots_of
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 
 # Workers send a heartbeat every 2 s, so a node that is silent for longer than this may be lost.
@@ -66,19 +66,10 @@ class Member:
     is_only_unready: bool = False
     """Whether the slot would be available if it passed its readiness check."""
 
-    @property
-    def downtime(self) -> Outage | None:
-        """Why the slot cannot be relied on to take part in its cluster, or None if it can."""
-        return None if self.is_only_unready else self.outage
-
 
 def is_available(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a task is available according to the store."""
-    return (
-        task.desired_state is DesiredState.RUNNING
-        and task.is_available
-        and snapshot.loss_reason(task) is None
-    )
+    return is_running(task) and snapshot.loss_reason(task) is None
 
 
 def is_running_member(snapshot: Snapshot, task: Task) -> bool:
@@ -106,19 +97,6 @@ def _is_automatic_rollback(snapshot: Snapshot) -> bool:
     update = snapshot.service.update
     is_rollback = update is not None and update.state is UpdateState.ROLLBACK_STARTED
     return update is not None and is_rollback and not update.is_requested
-
-
-def has_rollback_waited(snapshot: Snapshot, since_ns: int) -> bool:
-    """Return whether an automatic rollback has waited long enough for a running member.
-
-    The failed revision may be what keeps members unready, and nobody is there to override it. The
-    wait ends early enough for restored tasks to meet their deadline.
-    """
-    update = snapshot.service.update
-    if update is None or not _is_automatic_rollback(snapshot):
-        return False
-    since_ns, wait_ns = max(since_ns, update.started_at_ns), update.policy.healthy_deadline_ns // 2
-    return snapshot.now_ns >= snapshot.timeline.add(since_ns, wait_ns)
 
 
 def list_member_nodes(group: Iterable[Snapshot]) -> frozenset[str]:
@@ -157,17 +135,14 @@ def list_members(snapshot: Snapshot, since_ns: int, member_nodes: Set[str]) -> I
     for task in leaving:
         # The cluster may count the member toward its quorum until it has finished leaving.
         is_up = task.healthy_at_ns is not None and not task.is_terminal
-        if is_up and snapshot.loss_reason(task) is None and not _is_drained_slot(snapshot, task):
+        is_drained = task.pinned_node_id is not None and snapshot.is_draining(task)
+        if is_up and snapshot.loss_reason(task) is None and not is_drained:
             yield Member(task.name, None, STOPPING)
     for slot in members.values():
         yield _member(snapshot, slot, since_ns, member_nodes)
     problem = "its service is stopped" if snapshot.service.is_stopped else "not created yet"
     for number, node_id in desired.missing.items():
         yield Member(f"{name}.{node_id or number}", None, Outage(problem))
-
-
-def _is_drained_slot(snapshot: Snapshot, task: Task) -> bool:
-    return task.pinned_node_id is not None and snapshot.is_draining(task)
 
 
 def _member(snapshot: Snapshot, slot: Slot, since_ns: int, member_nodes: Set[str]) -> Member:
@@ -180,19 +155,17 @@ def _member(snapshot: Snapshot, slot: Slot, since_ns: int, member_nodes: Set[str
     confirmed = frozenset(task_id for task_id, doubt in doubts.items() if not doubt)
     if confirmed and available:
         return Member(name, slot.number, confirmed=confirmed)
-    if confirmed:
-        return Member(name, slot.number, _find_outage(snapshot, slot), is_only_unready=True)
-    return Member(
-        name, slot.number, next(iter(doubts.values()), None) or _find_outage(snapshot, slot)
-    )
+    if doubts and not confirmed:
+        return Member(name, slot.number, next(iter(doubts.values())))
+    return Member(name, slot.number, _find_outage(snapshot, slot), is_only_unready=bool(confirmed))
 
 
 def _doubt(snapshot: Snapshot, task: Task, since_ns: int, member_nodes: Set[str]) -> Outage | None:
     """Return why a task that is stored as running cannot be relied on, or None if it can."""
     silent_ns, node = snapshot.silent_ns(task), snapshot.nodes[task.node_id or NodeId("")]
-    if is_unconfirmed(silent_ns):
+    if silent_ns is None:
         return Outage(f"node {node.name} has not reported to the leader")
-    if has_missed_heartbeat(silent_ns or 0) or snapshot.is_on_unresponsive_node(task):
+    if silent_ns >= MISSED_HEARTBEAT_NS or snapshot.is_on_unresponsive_node(task):
         return Outage(f"node {node.name} has missed a heartbeat")
     if problem := describe_partition(node, member_nodes):
         return Outage(problem)
@@ -202,7 +175,8 @@ def _doubt(snapshot: Snapshot, task: Task, since_ns: int, member_nodes: Set[str]
         return Outage("it keeps restarting")
     if is_joining(snapshot, task):
         return JOINING
-    return AWAITING_HEARTBEAT if predates(snapshot.now_ns - (silent_ns or 0), since_ns) else None
+    # The node may have failed, unnoticed, just before the operation was requested.
+    return AWAITING_HEARTBEAT if snapshot.now_ns - silent_ns < since_ns else None
 
 
 def describe_partition(node: Node, member_nodes: Set[str]) -> str:
@@ -230,25 +204,16 @@ def is_joining(snapshot: Snapshot, task: Task) -> bool:
     update, started_at_ns = snapshot.service.update, task.status.since_ns
     if task.healthy_at_ns is not None or task.revision != snapshot.service.task_revision:
         return False
-    if update is not None and update.state.is_active:
-        return not has_rollback_waited(snapshot, started_at_ns)
-    timeout_ns = snapshot.start_bound_ns(task) + snapshot.spec.update.healthy_deadline_ns
+    if update is None or not update.state.is_active:
+        timeout_ns = snapshot.start_bound_ns(task) + snapshot.spec.update.healthy_deadline_ns
+    elif _is_automatic_rollback(snapshot):
+        # The failed revision may be what keeps members unready, and nobody is there to override
+        # the budget. The wait ends early enough for restored tasks to meet their deadline.
+        started_at_ns = max(started_at_ns, update.started_at_ns)
+        timeout_ns = update.policy.healthy_deadline_ns // 2
+    else:
+        return True
     return snapshot.now_ns < snapshot.timeline.add(started_at_ns, timeout_ns)
-
-
-def is_unconfirmed(silent_ns: int | None) -> bool:
-    """Return whether a status dates from an earlier session, such as one with a former leader."""
-    return silent_ns is None
-
-
-def has_missed_heartbeat(silent_ns: int) -> bool:
-    """Return whether a node may be lost, although it has not been declared down yet."""
-    return silent_ns >= MISSED_HEARTBEAT_NS
-
-
-def predates(contact_at_ns: int, requested_at_ns: int) -> bool:
-    """Return whether a node may have failed, unnoticed, just before an operation was requested."""
-    return contact_at_ns < requested_at_ns
 
 
 def _find_outage(snapshot: Snapshot, slot: Slot) -> Outage:

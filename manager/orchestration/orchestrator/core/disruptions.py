@@ -8,13 +8,16 @@ made again in a later pass, so an operation continues on its own once the budget
 An available task may stop if few enough slots are unavailable. A task that is running but not ready
 may stop if few enough slots are down. Either must then pass its check (`_StopGate`).
 
+In a group, stopping a task also stops its dependents, and keeps its owners from serving. It is
+therefore subject to the budgets of all of them, and to the checks of the dependents.
+
 The budget does not apply to a service that is being removed or stopped, to slots that are scaled
 down, to tasks that are crashing or not running, or to a task whose slot has another such task.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId
@@ -22,7 +25,7 @@ from skep.domain.members import find_leader
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.states import DesiredState
-from skep.domain.rows.stop_checks import StopCheckRequest, StopCheckResult
+from skep.domain.rows.stop_checks import StopCheckRequest
 from skep.domain.rows.updates import UpdateState
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -36,6 +39,7 @@ from skep.manager.orchestration.orchestrator.core.availability import (
     list_members,
 )
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
+from skep.manager.orchestration.orchestrator.core.slots import Slot
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot, read_snapshot
 from skep.manager.orchestration.stops import stop_task
 
@@ -49,11 +53,12 @@ RESULT_VALID_NS = 5 * SECOND_NS
 REQUESTS_LIMIT = 4
 
 
-class Wait(NamedTuple):
-    """Why a stop has to wait, and whether an operator may have to intervene."""
+class _Stop(NamedTuple):
+    """A decision, a task that it stops, and the running members that it takes out of service."""
 
-    reason: str = ""
-    may_last: bool = False
+    decision: Decision
+    cause: Task
+    tasks: list[Task]
 
 
 class Ledger:
@@ -73,7 +78,7 @@ class Ledger:
         self._members = {member.slot: member for member in members}
         members += (member for peer in peers for member in list_members(peer, since_ns, nodes))
         self._unavailable = {member.name: member.outage for member in members if member.outage}
-        self._down = {member.name: member.downtime for member in members if member.downtime}
+        self._down = {m.name: m.outage for m in members if m.outage and not m.is_only_unready}
         self._stopped: set[str] = set()
 
     def allows(self, tasks: Sequence[Task]) -> bool:
@@ -113,10 +118,13 @@ class Ledger:
 
     def is_voluntary(self, task: Task) -> bool:
         """Return whether a task's stop is subject to its safe-to-stop check."""
-        return task.slot in self._members and not is_exempt(self._snapshot, task)
+        return task.slot in self._members and not _is_exempt(self._snapshot, task)
 
-    def describe(self, task: Task) -> str:
-        """Explain why a task may not be stopped, or return "" if only a heartbeat is pending."""
+    def describe(self, task: Task) -> tuple[str, bool]:
+        """Return why a task may not be stopped, and whether an operator may have to intervene.
+
+        The reason is "" if only a heartbeat is pending.
+        """
         outages, limit = self._select_rule([task])
         missing = [
             f"{name} is unavailable ({outage.text})"
@@ -124,12 +132,16 @@ class Ledger:
             if name != task.name and outage.kind is not OutageKind.UNCONFIRMED
         ]
         if len(missing) < limit:
-            return ""
+            return "", False
         if len(missing) > NAMED_LIMIT:
             missing[NAMED_LIMIT:] = [f"{len(missing) - NAMED_LIMIT} more are unavailable"]
         group = f" of group {self._group}" if self._group else ""
         rule = f"the disruption budget{group} allows {self._limit} unavailable"
-        return f"{', '.join(missing)}, and {rule}" if missing else rule
+        lasting = sum(outage.kind is OutageKind.LASTING for outage in outages.values())
+        # If all members are unready, a replacement may need a quorum to become ready.
+        is_stuck = outages is self._down and availability.JOINING in outages.values()
+        reason = f"{', '.join(missing)}, and {rule}" if missing else rule
+        return reason, lasting >= limit or is_stuck
 
     @property
     def is_exceeded(self) -> bool:
@@ -137,16 +149,8 @@ class Ledger:
         outages = self._unavailable.values()
         return sum(outage.kind is not OutageKind.UNCONFIRMED for outage in outages) > self._limit
 
-    def explain(self, task: Task) -> tuple[str, bool]:
-        """Return `describe`, and whether an operator may have to intervene."""
-        outages, limit = self._select_rule([task])
-        lasting = sum(outage.kind is OutageKind.LASTING for outage in outages.values())
-        # If all members are unready, a replacement may need a quorum to become ready.
-        is_stuck = outages is self._down and availability.JOINING in outages.values()
-        return self.describe(task), lasting >= limit or is_stuck
 
-
-def is_exempt(snapshot: Snapshot, task: Task) -> bool:
+def _is_exempt(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a task is stopped by a restore, or by an operation that a user has forced."""
     return _is_overridden(snapshot, task) or _is_restored(snapshot, task)
 
@@ -157,20 +161,16 @@ def _is_restored(snapshot: Snapshot, task: Task) -> bool:
 
 def _is_overridden(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a user has overridden the budget for an operation that stops a task."""
-    service = snapshot.service
-    update, node = service.update, snapshot.nodes.get(task.node_id or NodeId(""))
-    slot_tasks = snapshot.tasks_in_slot(task.slot)
+    service, node = snapshot.service, snapshot.nodes.get(task.node_id or NodeId(""))
+    others = (t for t in snapshot.tasks_in_slot(task.slot) if t.is_wanted and t.id != task.id)
+    update = service.update
     is_update = update is not None and update.ignores_budget and update.state.is_active
     return (
         (is_update and task.revision != service.task_revision)
         or (node is not None and node.ignores_budget)
-        or any(new.ignores_budget and _succeeds(new, task) for new in slot_tasks)
+        or any(new.ignores_budget and new.created_at_ns >= task.created_at_ns for new in others)
         or any(hold.ignores_budget and hold.covers(task.slot) for hold in service.holds)
     )
-
-
-def _succeeds(new: Task, old: Task) -> bool:
-    return new.is_wanted and new.id != old.id and new.created_at_ns >= old.created_at_ns
 
 
 def _requested_at_ns(snapshot: Snapshot) -> int:
@@ -186,85 +186,100 @@ def _requested_at_ns(snapshot: Snapshot) -> int:
     return min(max(times_ns), snapshot.now_ns)
 
 
-def enforce_budget(snapshot: Snapshot, plan: Plan) -> list[Task]:
-    """Drop the decisions that the budget or a check forbids, and record what the service waits for.
+def enforce_budget(snapshot: Snapshot, retained: Container[int], plan: Plan) -> list[Task]:
+    """Drop the decisions that a budget or a check forbids, and record what the service waits for.
 
-    Return a task that each dropped decision would have stopped.
+    `retained` has the slots that are not being scaled down. Return a task that each dropped
+    decision would have stopped.
     """
-    blocked, wait = drop_forbidden(snapshot, plan)
+    blocked = _drop_forbidden(snapshot, snapshot, retained, plan)
     if blocked:
         _release_spare_nodes(snapshot, blocked, plan)
-        record_wait(snapshot, plan, blocked[0], wait)
+    for relative in _list_relatives(snapshot) if plan.updated else ():
+        blocked += _drop_forbidden(snapshot, relative, retained, plan)
     return blocked
 
 
-def drop_forbidden(snapshot: Snapshot, plan: Plan) -> tuple[list[Task], Wait]:
-    """Drop the decisions that the budget or a check forbids, and request the checks that are due.
+def _list_relatives(snapshot: Snapshot) -> list[Snapshot]:
+    owners = () if snapshot.membership is None else snapshot.membership.upstream
+    return [*map(snapshot.read_member, owners), *snapshot.dependents.values()]
 
-    Return a task that each dropped decision would have stopped, and why the first one waits.
-    """
-    stops = _find_stops(snapshot, plan) if plan.decisions and snapshot.budget() else []
+
+def _list_affected(snapshot: Snapshot, subject: Snapshot, task: Task) -> list[Task]:
+    """Return the tasks of `subject` that stopping a task takes out of service."""
+    if subject is snapshot:
+        return [task]
+    is_up = task.is_wanted and task.status.is_up and snapshot.loss_reason(task) is None
+    if not is_up or _is_exempt(snapshot, task):
+        return []
+    related = [dependent for _, dependent in snapshot.list_dependents(task) if dependent.is_wanted]
+    serving = (t for t in snapshot.tasks_in_slot(task.slot) if is_available(snapshot, t))
+    if [other for other in serving if other.owner_task_ids == task.owner_task_ids] == [task]:
+        related += snapshot.list_owners(task)
+    return [other for other in related if other.service_id == subject.service.id]
+
+
+def _drop_forbidden(
+    snapshot: Snapshot, subject: Snapshot, retained: Container[int], plan: Plan
+) -> list[Task]:
+    """Apply the budget and checks of `subject`, which is the service or one of its relatives."""
+    stops, is_stopping = _find_stops(snapshot, subject, retained, plan)
     if not stops:
-        _write_requests(snapshot, {}, plan)
-        return [], Wait()
+        if subject is snapshot:
+            _write_requests(snapshot, {}, plan)
+        return []
     plan.depends_on_budget = True
-    ledger = Ledger(snapshot)
-    is_stopping = _stops_unprotected_task(snapshot, plan)
-    gate = _StopGate(snapshot, ledger.snapshots, is_stopping=is_stopping)
-    dropped: dict[int, Task] = {}
-    unchecked: list[Task] = []
-    for decision, tasks in stops:
-        task = tasks[0]
-        revision = find_check(snapshot, task) if ledger.is_voluntary(task) else None
-        if not ledger.allows(tasks):
-            dropped[id(decision)] = task
-        elif revision is not None and not gate.admit(task, revision):
-            dropped[id(decision)] = task
-            unchecked.append(task)
-        else:
-            ledger.charge(tasks)
+    ledger = Ledger(subject)
+    gate = _StopGate(subject, ledger.snapshots, is_stopping=is_stopping)
+    # An owner keeps running, so it needs no check.
+    is_checked = subject is snapshot or subject.service.id in snapshot.dependents
+    dropped: dict[int, _Stop] = {}
+    for stop in stops:
+        needs_check = is_checked and ledger.is_voluntary(stop.tasks[0])
+        if ledger.allows(stop.tasks) and (not needs_check or gate.admit(stop.tasks[0])):
+            ledger.charge(stop.tasks)
             gate.record_stop()
+        else:
+            dropped[id(stop.decision)] = stop
     plan.decisions = [decision for decision in plan.decisions if id(decision) not in dropped]
-    _write_requests(snapshot, gate.requests, plan)
-    if not dropped:
-        return [], Wait()
-    task = next((t for t in unchecked if t.id in gate.requests), next(iter(dropped.values())))
-    wait = ledger.explain(task) if not ledger.allows([task]) else gate.describe(task)
-    return [task, *(other for other in dropped.values() if other is not task)], Wait(*wait)
+    if is_checked:
+        _write_requests(subject, gate.requests, plan)
+    if dropped:
+        first = max(dropped.values(), key=lambda stop: stop.tasks[0].id in gate.requests)
+        obstacle = gate if ledger.allows(first.tasks) else ledger
+        message = _wait_message(snapshot, first.cause, *obstacle.describe(first.tasks[0]))
+        plan.budget_wait = None if message == snapshot.service.budget_wait else message
+        plan.recheck(snapshot.now_ns + RECHECK_NS)
+    return [stop.cause for stop in dropped.values()]
 
 
-def record_wait(snapshot: Snapshot, plan: Plan, task: Task, wait: Wait) -> None:
-    """Record why one of the service's tasks is not stopped yet, and request another pass."""
-    plan.recheck(snapshot.now_ns + RECHECK_NS)
-    message = _wait_message(snapshot, task, *wait)
-    plan.budget_wait = None if message == snapshot.service.budget_wait else message
-
-
-def _find_stops(snapshot: Snapshot, plan: Plan) -> list[tuple[Decision, list[Task]]]:
-    """Return the decisions that stop running members, each with those tasks.
+def _find_stops(
+    snapshot: Snapshot, subject: Snapshot, retained: Container[int], plan: Plan
+) -> tuple[list[_Stop], bool]:
+    """Return the stops under the budget of `subject`, and whether others affect a task that is up.
 
     The members that their cluster is least likely to need come first.
     """
-    running = {task.id: task for task in snapshot.tasks if is_running_member(snapshot, task)}
-    leader = find_leader(snapshot.tasks)
+    if not plan.decisions or subject.budget() is None:
+        return [], False
+    tasks = {t.id: t for t in snapshot.tasks if subject is snapshot or t.slot in retained}
+    leader = find_leader(subject.tasks)
 
     def rank(task: Task) -> tuple[bool, bool, bool]:
         return task.is_available, task.healthy_at_ns is not None, task is leader
 
-    def stopped_by(decision: Decision) -> list[Task]:
+    stops, is_stopping = [], False
+    for decision in plan.decisions:
         changed = decision.updated.values()
-        tasks = (running[new.id] for new in changed if new.id in running and not new.is_wanted)
-        return sorted(tasks, key=rank, reverse=True)
-
-    stops = [(decision, tasks) for decision in plan.decisions if (tasks := stopped_by(decision))]
-    return sorted(stops, key=lambda stop: rank(stop[1][0]))
-
-
-def _stops_unprotected_task(snapshot: Snapshot, plan: Plan) -> bool:
-    """Return whether a plan stops a task that is up although the budget does not protect it."""
-    stopped = {task.id for task in plan.updated.values() if not task.is_wanted}
-    tasks = (task for task in snapshot.tasks if task.id in stopped and task.status.is_up)
-    return any(snapshot.is_alive(t) and not is_running_member(snapshot, t) for t in tasks)
+        stopped = [tasks[new.id] for new in changed if new.id in tasks and not new.is_wanted]
+        affected = [other for task in stopped for other in _list_affected(snapshot, subject, task)]
+        if members := [task for task in affected if is_running_member(subject, task)]:
+            members.sort(key=rank, reverse=True)
+            cause = members[0] if subject is snapshot else max(stopped, key=rank)
+            stops.append(_Stop(decision, cause, members))
+        unprotected = (task for task in affected if task.status.is_up and task not in members)
+        is_stopping |= any(map(subject.is_alive, unprotected))
+    return sorted(stops, key=lambda stop: rank(stop.tasks[0])), is_stopping
 
 
 def _release_spare_nodes(snapshot: Snapshot, blocked: Iterable[Task], plan: Plan) -> None:
@@ -301,13 +316,15 @@ def _wait_message(snapshot: Snapshot, task: Task, reason: str, may_last: bool) -
     return f"waiting to stop {task.name}: {reason}; to stop it anyway: {command}"
 
 
-def find_blocked_slots(snapshot: Snapshot, stops: Iterable[Sequence[Task]]) -> frozenset[int]:
-    """Return the slots that the budget blocks, given the tasks that each one needs to stop."""
-    stops = list(stops)
-    if not stops or snapshot.budget() is None:
-        return frozenset()
-    ledger = Ledger(snapshot)
-    return frozenset(tasks[0].slot for tasks in stops if not ledger.allows(tasks))
+def find_blocked_slots(snapshot: Snapshot, slots: Sequence[Slot]) -> Iterator[int]:
+    """Yield the slots in which a budget does not allow the predecessors to stop."""
+    subjects = (snapshot, *_list_relatives(snapshot)) if slots else ()
+    for subject in (subject for subject in subjects if subject.budget()):
+        ledger = Ledger(subject)
+        for slot in slots:
+            tasks = [t for old in slot.predecessors for t in _list_affected(snapshot, subject, old)]
+            if tasks and not ledger.allows(tasks):
+                yield slot.number
 
 
 def find_violation(snapshot: Snapshot, tasks: Iterable[Task]) -> str:
@@ -317,7 +334,7 @@ def find_violation(snapshot: Snapshot, tasks: Iterable[Task]) -> str:
     ledger = Ledger(snapshot)
     for task in tasks:
         if not ledger.allows([task]):
-            return ledger.describe(task)
+            return ledger.describe(task)[0]
         ledger.charge([task])
     return ""
 
@@ -365,24 +382,21 @@ class _StopGate:
         self.requests: dict[TaskId, StopCheckRequest] = {}
         """The requests that the tasks should have after this pass."""
 
-    def admit(self, task: Task, revision: Revision) -> bool:
+    def admit(self, task: Task) -> bool:
         """Return whether a task may stop now. Otherwise, request its check if it is its turn."""
-        if self._is_busy:
-            return False
+        revision = find_check(self._snapshot, task)
+        if revision is None or self._is_busy:
+            return revision is None
         now_ns, request = self._snapshot.now_ns, task.stop_check
-        waiting_at_ns = now_ns if request is None else request.waiting_at_ns
-        is_current = request is not None and self._is_current(task, request, revision)
-        is_safe = is_current and (result := task.stop_check_result) is not None and result.is_safe
-        if is_safe:
-            self.record_stop()
-            return True
-        if request is None or not is_current:
+        if request is None or not self._is_current(task, request, revision):
             request = StopCheckRequest(
                 number=task.version,
                 revision=revision.number,
                 requested_at_ns=now_ns,
-                waiting_at_ns=waiting_at_ns,
+                waiting_at_ns=now_ns if request is None else request.waiting_at_ns,
             )
+        elif task.stop_check_result is not None and task.stop_check_result.is_safe:
+            return True
         if len(self.requests) < REQUESTS_LIMIT:
             self.requests[task.id] = request
         return False
@@ -395,10 +409,9 @@ class _StopGate:
     def _is_current(self, task: Task, request: StopCheckRequest, revision: Revision) -> bool:
         if request.revision != revision.number or request.requested_at_ns < self._exited_at_ns:
             return False
-        result = task.stop_check_result
-        return not (
-            result and result.is_safe and is_expired(request, result, self._snapshot.now_ns)
-        )
+        # A result may be too old, for example because it waited for a new leader.
+        result, age_ns = task.stop_check_result, self._snapshot.now_ns - request.requested_at_ns
+        return not (result and result.is_safe and abs(age_ns - result.elapsed_ns) > RESULT_VALID_NS)
 
     def describe(self, task: Task) -> tuple[str, bool]:
         """Return why a task was not admitted, and whether an operator may have to intervene."""
@@ -409,11 +422,6 @@ class _StopGate:
             return "its safe-to-stop check is failing", True
         is_overdue = self._snapshot.now_ns - request.waiting_at_ns > RESULT_VALID_NS
         return "its safe-to-stop check has not passed yet", is_overdue
-
-
-def is_expired(request: StopCheckRequest, result: StopCheckResult, now_ns: int) -> bool:
-    """Return whether a result may be too old, for example because it waited for a new leader."""
-    return abs(now_ns - request.requested_at_ns - result.elapsed_ns) > RESULT_VALID_NS
 
 
 def has_stopping_member(snapshot: Snapshot) -> bool:
@@ -434,7 +442,7 @@ def find_check(snapshot: Snapshot, task: Task) -> Revision | None:
     if revision is None or task.healthy_at_ns is None or availability.is_crashing(snapshot, task):
         return None
     for other in snapshot.tasks_in_slot(task.slot):
-        if other.id != task.id and availability.is_running_member(snapshot, other):
+        if other.id != task.id and is_running_member(snapshot, other):
             # The slot returns to its previous task, or its lost node has returned with a duplicate.
             is_duplicate = other.revision == task.revision and not snapshot.eviction_reason(task)
             # A task that has been replaced because of an engine outage cannot run its check.

@@ -66,7 +66,6 @@ from skep.manager.orchestration.orchestrator.core.eviction import (
     move_slot,
     replace_lost,
 )
-from skep.manager.orchestration.orchestrator.core.following import enforce_member_budgets
 from skep.manager.orchestration.orchestrator.core.holds import stop_held_slots
 from skep.manager.orchestration.orchestrator.core.membership import Membership
 from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
@@ -229,9 +228,7 @@ def _reconcile_track(track: Track, plan: Plan) -> Plan:
     for slot in unconverged:
         if slot.number not in step.handled:
             moving += _reconcile_slot(snapshot, slot, plan, moving)
-    blocked = enforce_budget(snapshot, plan)
-    if snapshot.membership is not None:
-        blocked += enforce_member_budgets(snapshot, snapshot.membership, retained, plan)
+    blocked = enforce_budget(snapshot, retained, plan)
     is_outdated = any(task.revision != snapshot.service.task_revision for task in blocked)
     if step.completed is not None and not plan.decisions and not is_outdated:
         # Don't complete the update while decisions remain. They may not all fit into this pass, and

@@ -36,10 +36,7 @@ from skep.manager.orchestration.orchestrator.core.disruptions import (
     Ledger,
     find_blocked_slots,
 )
-from skep.manager.orchestration.orchestrator.core.following import (
-    find_busy_slots,
-    find_member_blocked_slots,
-)
+from skep.manager.orchestration.orchestrator.core.following import find_busy_slots
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import (
     HELD_BACK,
@@ -412,8 +409,7 @@ def _hand_over(
     skipped = {deferred, *_find_paced(status, updates)}
     due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number not in skipped]
     # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
-    blocked = find_blocked_slots(snapshot, (slot.predecessors for slot in due))
-    blocked |= find_member_blocked_slots(snapshot, due)
+    blocked = set(find_blocked_slots(snapshot, due))
     due.sort(key=lambda slot: (slot.is_serving, slot.number in blocked, slot.is_complete))
     if budget is not None and status.state is UpdateState.ROLLBACK_STARTED:
         budget = max(budget, sum(1 for slot in due if not slot.is_serving))
