@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from typing import Any
 
 import pytest
@@ -24,7 +23,6 @@ from tests.trace.support.members import (
     override,
     run_for,
     serving,
-    set_status,
     start_group,
 )
 from tests.trace.support.stage import spec
@@ -38,15 +36,6 @@ def test_services_of_a_group_are_updated_one_at_a_time() -> None:
     stage = start_group(group_stack("1"))
     stage.deploy(group_stack("2"))
     assert run_for(stage, 5, *GROUP_NAMES) == 2
-    assert group_state(stage) is UpdateState.COMPLETED
-
-
-def test_service_of_the_leader_is_updated_last() -> None:
-    stage = start_group(group_stack("1"))
-    set_status(stage, serving(stage, "shop_a")["shop_a.1"], is_leader=True)
-    stage.deploy(group_stack("2"))
-    assert run_for(stage, 6, *GROUP_NAMES) == 2
-    assert re.findall(r"(\w+)\.1a to stop", stage.events()) == ["shop_b", "shop_c", "shop_a"]
     assert group_state(stage) is UpdateState.COMPLETED
 
 

@@ -30,7 +30,6 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text, join_text
-from skep.manager.orchestration.orchestrator.core.availability import is_available
 from skep.manager.orchestration.orchestrator.core.disruptions import (
     RECHECK_NS,
     Ledger,
@@ -303,7 +302,7 @@ def _update_next_slots(
             _update_slot(snapshot, slot, status.policy, plan)
             changed.add(slot.number)
     deferred = find_deferred_leader(snapshot, updates)
-    unreachable = find_unreachable(snapshot, outdated)
+    unreachable = () if status.ignores_budget else find_unreachable(snapshot, outdated)
     if unreachable:
         plan.recheck(snapshot.now_ns + RECHECK_NS)
     skipped = {deferred, *changed, *unreachable, *_find_paced(status, updates)}
@@ -403,9 +402,6 @@ def _hand_over(
     for slot in crowded:
         _replace_crowded(snapshot, slot, plan)
     deferred = find_deferred_leader(snapshot, updates)
-    if deferred is not None:
-        # It may be waiting for another service, whose progress does not trigger a pass.
-        plan.recheck(snapshot.now_ns + RECHECK_NS)
     skipped = {deferred, *_find_paced(status, updates)}
     due = [u.slot for u in updates if u.phase is Phase.PREPARED and u.slot.number not in skipped]
     # `enforce_budget` drops these stops, so they must not keep unavailable slots from their turn.
@@ -525,24 +521,7 @@ def find_deferred_leader(snapshot: Snapshot, updates: Sequence[SlotUpdate]) -> i
     if leader is None or not leader.is_wanted or not leader.is_available:
         return None
     others = (update for update in updates if update.slot.number != leader.slot)
-    is_deferred = any(update.phase in _UNFINISHED for update in others)
-    # A forced update must not wait for an update that the budget can block.
-    peers = (p for p in snapshot.budget_peers() if _is_forced(p) or not _is_forced(snapshot))
-    return leader.slot if is_deferred or any(map(_goes_first, peers)) else None
-
-
-def _is_forced(snapshot: Snapshot) -> bool:
-    return snapshot.service.update is not None and snapshot.service.update.ignores_budget
-
-
-def _goes_first(peer: Snapshot) -> bool:
-    """Return whether another service of the group is about to replace a follower."""
-    service = peer.service
-    is_updating = service.update is not None and service.update.state.is_active
-    if not is_updating or service.queued_at_ns is not None or find_leader(peer.tasks) is not None:
-        return False
-    outdated = (task for task in peer.tasks if task.revision != service.task_revision)
-    return any(is_available(peer, task) for task in outdated)
+    return leader.slot if any(update.phase in _UNFINISHED for update in others) else None
 
 
 def find_stranded(snapshot: Snapshot, status: UpdateStatus, outdated: Sequence[Slot]) -> list[Slot]:
@@ -575,7 +554,7 @@ def find_unreachable(snapshot: Snapshot, outdated: Sequence[Slot]) -> frozenset[
             return False
         return snapshot.forbids_overlap(task) and snapshot.is_pinned(task)
 
-    if not outdated or snapshot.budget() is None or _is_forced(snapshot):
+    if not outdated or snapshot.budget() is None:
         return frozenset()
     lost = frozenset(slot.number for slot in outdated if any(map(may_be_serving, slot.tasks)))
     return lost if lost and Ledger(snapshot).is_exceeded else frozenset()
