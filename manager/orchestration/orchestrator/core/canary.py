@@ -135,21 +135,8 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
         reason = f"task {task.name} ({task.id[:12]}) of the new revision " + problem
         status = replace(status, cause=task.status.cause, failed_slots=(task.slot,))
         plan.update = as_failed(status, reason, snapshot.now_ns)
-    else:
-        changed = _next_status(snapshot, status, track, plan)
-        has_share = CanaryPhase.RUNNING in (canary.phase, changed.phase)
-        is_proven = status.is_proven or (has_share and _is_proven(status, track, plan))
-        if (changed, is_proven) != (canary, status.is_proven):
-            plan.update = replace(status, canary=changed, is_proven=is_proven)
-
-
-def _is_proven(status: UpdateStatus, track: Track, plan: Plan) -> bool:
-    """Return whether the new tasks have passed a check, or else have run for the monitor period."""
-    snapshot, healthy_at_ns = track.snapshot, find_healthy_at_ns(track)
-    if healthy_at_ns is None or not track.slots:
-        return False
-    is_checked = snapshot.has_health_test or any(t.status.has_image_check for t in snapshot.tasks)
-    return is_checked or _has_elapsed(snapshot, healthy_at_ns, status.policy.monitor_ns, plan)
+    elif (changed := _next_status(snapshot, status, track, plan)) != canary:
+        plan.update = replace(status, canary=changed)
 
 
 def _next_status(
