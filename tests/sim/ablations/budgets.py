@@ -128,13 +128,13 @@ BUDGETS = {
         _skip_check_in_rollback, SCRIPTED["unsafe rollback"], range(2), UNSAFE
     ),
     "an update replaces the leader last": Ablation(
-        _returning(rollout, "find_deferred_leader", None),
+        _returning(rollout._Rollout, "_find_deferred_leader", None),
         SCRIPTED["update"],
         range(4),
         ("leaders",),
     ),
     "a forced update replaces unavailable members regardless of parallelism": Ablation(
-        _returning(rollout, "find_stranded", []),
+        _returning(rollout._Rollout, "_is_stranded", False),
         SCRIPTED["no quorum"],
         range(2),
         ("failed because it had to wait", "all members are available"),

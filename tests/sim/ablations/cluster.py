@@ -212,17 +212,15 @@ def _allow_shared_host_resources(patch: pytest.MonkeyPatch) -> None:
 
 
 def _parallelism(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rollout, "_free_parallelism", lambda *_: None)
+    patch.setattr(rollout._Rollout, "count_free", lambda *_: rollout._UNLIMITED)
 
 
 def _skip_first_batch_verification(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(
-        rollout, "_with_proof", lambda _snapshot, status, _views: replace(status, is_proven=True)
-    )
+    patch.setattr(rollout._Rollout, "_is_proven", lambda _: True)
 
 
 def _counted_failures(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rollout, "_with_failures", lambda _snapshot, status, _updates: status)
+    patch.setattr(rollout._Rollout, "_record_failures", lambda _: None)
 
 
 def _healthy_deadline(patch: pytest.MonkeyPatch) -> None:
@@ -240,7 +238,7 @@ def _require_capacity_on_every_node(patch: pytest.MonkeyPatch) -> None:
 
 def _require_start_on_every_node(patch: pytest.MonkeyPatch) -> None:
     """Require a global service's release to start on every node."""
-    patch.setattr(rollout, "_excused_slots", lambda _: set())
+    patch.setattr(rollout._Rollout, "_find_excused", lambda _: set())
 
 
 def _preparation_before_stop(patch: pytest.MonkeyPatch) -> None:

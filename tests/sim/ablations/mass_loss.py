@@ -33,7 +33,7 @@ def _ignore_deadline(patch: pytest.MonkeyPatch) -> None:
 
 
 def _continue_rollouts(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rollout, "_find_paced", lambda status, updates: set())
+    patch.setattr(rollout._Rollout, "_find_paced", lambda _: set())
 
 
 def _count_wait_toward_deadline(patch: pytest.MonkeyPatch) -> None:
