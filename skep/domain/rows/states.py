@@ -69,6 +69,8 @@ TERMINAL = frozenset(
 )
 
 FAILURES = frozenset({TaskState.FAILED, TaskState.REJECTED})
+EXITS = FAILURES | {TaskState.COMPLETE}
+"""The states of a task that has terminated by itself."""
 STARTING = frozenset(list(TaskState)[: _ORDER[TaskState.RUNNING]])
 """The states that precede RUNNING."""
 

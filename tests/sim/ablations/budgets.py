@@ -89,7 +89,7 @@ BUDGETS = {
         EXCEEDED,
     ),
     "waiting for a node does not count against the healthy deadline": Ablation(
-        _returning(progress, "_nodes_changed_at_ns", 0),
+        _returning(progress, "_budget_wait_ns", 0),
         SCRIPTED["long drain"],
         range(4),
         ("failed because it had to wait", "all members are available"),

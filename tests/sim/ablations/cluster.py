@@ -233,7 +233,7 @@ def _wait_for_unplaceable_slots(patch: pytest.MonkeyPatch) -> None:
 
 def _require_capacity_on_every_node(patch: pytest.MonkeyPatch) -> None:
     """Require a global service's release to fit on every node."""
-    patch.setattr(progress, "is_placed_elsewhere", lambda *_: False)
+    patch.setattr(snapshot.Snapshot, "placed_revisions", frozenset())
 
 
 def _require_start_on_every_node(patch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Task
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.states import EXITS, TaskState
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
 from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
@@ -35,8 +35,6 @@ from skep.manager.orchestration.orchestrator.core.slots import (
 )
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.services.canary import as_failed, as_promoted
-
-_EXITED = (TaskState.FAILED, TaskState.REJECTED, TaskState.COMPLETE)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -216,7 +214,7 @@ def _find_crash(track: Track) -> tuple[Task, Text] | None:
         if not task.is_wanted or status.is_exit_unobserved or track.snapshot.loss_reason(task):
             continue
         detail = explain_status(status)
-        if status.state in _EXITED and not is_done(track.snapshot, task):
+        if status.state in EXITS and not is_done(track.snapshot, task):
             return task, "failed: " + detail
         if status.state is TaskState.RUNNING and not status.is_healthy:
             return task, "became unhealthy: " + detail

@@ -20,7 +20,7 @@ from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import EXITS, DesiredState
 from skep.domain.rows.updates import UpdateState
 from skep.manager.orchestration.orchestrator.core.canary import Track
 from skep.manager.orchestration.orchestrator.core.desired_slots import (
@@ -42,7 +42,6 @@ from skep.manager.orchestration.scheduler.core.members import list_bound
 
 # How long an owner's exit may be reported after that of its dependents, which stop first.
 OWNER_EXIT_NS = 15 * SECOND_NS
-_EXITED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
 def stop_dependents(membership: Membership, plan: Plan) -> None:
@@ -176,7 +175,7 @@ def _is_exhausted(member: Snapshot, number: int) -> bool:
     if not current or any(task.is_wanted for task in current):
         return False
     last = Slot(number, tuple(current), member.service.task_revision).current
-    return last.status.state in _EXITED
+    return last.status.state in EXITS
 
 
 def find_idle_owner(

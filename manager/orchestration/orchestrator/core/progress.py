@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import enum
 import itertools
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Task
 from skep.domain.rows.problems import Cause
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import EXITS, FAILURES, DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text
@@ -102,34 +103,42 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
         return SlotUpdate(slot, Phase.OUTDATED)
     if _is_untouched(slot, status):
         return SlotUpdate(slot, Phase.DONE)
-    failure, cause = _failure(snapshot, slot, status)
-    # An earlier attempt in this slot may have failed.
-    if (handover := _hand_over_update(snapshot, slot, status)) is not None:
-        return handover
-    if failure or slot.number in status.failed_slots:
-        # A retry may have been prepared since then, and may still become healthy.
-        deadline_ns = _deadline_ns(snapshot, slot, status)
-        is_trying = not slot.is_complete and (not failure or _is_first_start(slot))
-        is_trying = is_trying and snapshot.now_ns < deadline_ns
-        recheck_at_ns = deadline_ns if is_trying else None
-        return SlotUpdate(
-            slot, Phase.FAILED, is_trying, recheck_at_ns=recheck_at_ns, reason=failure, cause=cause
-        )
+    # The slot needs its old task to stop, even if an earlier attempt has failed.
+    if _may_take_over(snapshot, slot):
+        return SlotUpdate(slot, Phase.PREPARED)
+    if is_crowded(snapshot, slot):
+        return _await_capacity(snapshot, slot, Phase.CROWDED, may_fit=status.may_stop_first)
+    failed = _find_failed_task(snapshot, slot, status)
+    if failed or slot.number in status.failed_slots:
+        return _failed_update(snapshot, slot, status, failed)
+    policy = status.policy
     if is_done(snapshot, current):
-        finished_at_ns = (
-            current.finished_at_ns if current.finished_at_ns is not None else snapshot.now_ns
-        )
-        return _healthy_update(snapshot, slot, finished_at_ns, status.policy.delay_ns, 0)
+        since_ns = current.finished_at_ns or snapshot.now_ns
+        return _healthy_update(snapshot, slot, since_ns, policy.delay_ns, 0)
     # An older task that is serving has already proven healthy, and is only being moved.
-    tasks = (task for task in (current, *slot.predecessors) if task.revision == target)
-    healthy = next((task for task in tasks if _has_succeeded(task, status)), None)
-    if healthy is not None:
-        healthy_at_ns = (
-            healthy.healthy_at_ns if healthy.healthy_at_ns is not None else snapshot.now_ns
-        )
-        policy, since_ns = status.policy, max(healthy_at_ns, _instance_changed_at_ns(healthy))
-        return _healthy_update(snapshot, slot, since_ns, policy.delay_ns, policy.monitor_ns)
+    for task in (current, *slot.predecessors):
+        if task.revision == target and _has_succeeded(task, status):
+            complete_at_ns = 0 if task.instance is None else task.instance.changed_at_ns
+            since_ns = max(task.healthy_at_ns or snapshot.now_ns, complete_at_ns)
+            return _healthy_update(snapshot, slot, since_ns, policy.delay_ns, policy.monitor_ns)
     return _pending_update(snapshot, slot, status)
+
+
+def _failed_update(
+    snapshot: Snapshot, slot: Slot, status: UpdateStatus, failed: Task | None
+) -> SlotUpdate:
+    """Return the state of a failed slot, which is busy while a retry may still become healthy."""
+    deadline_ns = _deadline_ns(snapshot, slot, status)
+    is_trying = not slot.is_complete and (not failed or _is_first_start(slot))
+    is_trying = is_trying and snapshot.now_ns < deadline_ns
+    return SlotUpdate(
+        slot,
+        Phase.FAILED,
+        is_busy=is_trying,
+        recheck_at_ns=deadline_ns if is_trying else None,
+        reason=f"{_label(failed)}: " + explain_status(failed.status) if failed else "",
+        cause=failed.status.cause if failed else None,
+    )
 
 
 def _has_succeeded(task: Task, status: UpdateStatus) -> bool:
@@ -141,22 +150,21 @@ def _has_succeeded(task: Task, status: UpdateStatus) -> bool:
     return is_excused and is_live(task) and task.status.is_available
 
 
-def _instance_changed_at_ns(task: Task) -> int:
-    return 0 if task.instance is None else task.instance.changed_at_ns
-
-
 def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate:
     """Return the update state of a slot that has neither succeeded nor seen a task fail."""
     current = slot.current
     if snapshot.awaits_owner(current):
         return _awaiting_update(snapshot, slot, status)
     if _is_unplaceable(snapshot, slot):
-        return _unplaced_update(snapshot, slot)
+        # Another slot may have taken this slot's node and freed a different one.
+        may_fit = current.pinned_node_id is None and slot.was_ever_placed
+        return _await_capacity(snapshot, slot, Phase.UNPLACED, may_fit=may_fit)
     deadline_ns = _deadline_ns(snapshot, slot, status)
     if snapshot.now_ns >= deadline_ns:
         limit_s = status.policy.healthy_deadline_ns / 1e9
         dependents = _list_judged_dependents(snapshot, current, status)
-        waited_for = (t for _, t in dependents if t.is_wanted and not _is_ready_itself(t))
+        unavailable = (task for _, task in dependents if task.is_wanted and not task.is_available)
+        waited_for = (t for t in unavailable if not (t.status.is_available and list_awaited(t)))
         if current.status.is_available:
             current = next(waited_for, current)
         detail = describe_wait(current) or explain_status(current.status)
@@ -208,10 +216,6 @@ def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Sl
     return SlotUpdate(slot, phase, is_busy=not is_stalled, recheck_at_ns=deadline_ns)
 
 
-def _is_ready_itself(task: Task) -> bool:
-    return task.is_available or (task.status.is_available and bool(list_awaited(task)))
-
-
 def _needs_spare_device(snapshot: Snapshot, new: Task, status: UpdateStatus) -> bool:
     filters = dict(new.status.cause.details) if new.status.cause else {}
     if status.policy.order is not UpdateOrder.START_FIRST or "free devices" not in filters:
@@ -219,44 +223,17 @@ def _needs_spare_device(snapshot: Snapshot, new: Task, status: UpdateStatus) -> 
     return any(old.devices and old.is_wanted for old in snapshot.tasks_in_slot(new.slot))
 
 
-def _hand_over_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate | None:
-    """Return the update state of a slot that is waiting for its old task to be stopped.
+def _await_capacity(snapshot: Snapshot, slot: Slot, phase: Phase, *, may_fit: bool) -> SlotUpdate:
+    """Return `phase` for an unschedulable slot, once other slots have no capacity left to free.
 
-    This applies if the new task is prepared, or can be scheduled only after the old task stops.
-    Return None for any other slot.
+    If it `may_fit` there, it is busy until the scheduler has reassigned what stopping tasks held.
     """
-    if _may_take_over(snapshot, slot):
-        return SlotUpdate(slot, Phase.PREPARED)
-    if not is_crowded(snapshot, slot):
-        return None
-    # There may be capacity for both once another slot's old task has stopped.
-    free_at_ns = _capacity_reassigned_at_ns(snapshot, slot) if status.may_stop_first else 0
-    if snapshot.now_ns < free_at_ns:
+    free_at_ns = snapshot.all_stopped_at_ns
+    if snapshot.last_finished_at_ns > slot.current.updated_at_ns:
+        free_at_ns = max(free_at_ns, snapshot.last_finished_at_ns + SCHEDULING_NS)
+    if may_fit and snapshot.now_ns < free_at_ns:
         return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True, recheck_at_ns=free_at_ns)
-    return SlotUpdate(slot, Phase.CROWDED)
-
-
-def _unplaced_update(snapshot: Snapshot, slot: Slot) -> SlotUpdate:
-    """Return the update state of a slot whose current task is unschedulable.
-
-    Another slot may have taken this slot's node and freed a different one. The slot therefore
-    counts as busy until the scheduler has reassigned the freed capacity.
-    """
-    if slot.current.pinned_node_id is not None:
-        return SlotUpdate(slot, Phase.UNPLACED)
-    free_at_ns = _capacity_reassigned_at_ns(snapshot, slot)
-    if slot.was_ever_placed and snapshot.now_ns < free_at_ns:
-        return SlotUpdate(slot, Phase.IN_FLIGHT, is_busy=True, recheck_at_ns=free_at_ns)
-    return SlotUpdate(slot, Phase.UNPLACED)
-
-
-def _capacity_reassigned_at_ns(snapshot: Snapshot, slot: Slot) -> int:
-    """Return the time by which capacity freed by stopping tasks will have been reassigned."""
-    finished_at_ns = snapshot.last_finished_at_ns
-    reassigned_at_ns = (
-        finished_at_ns + SCHEDULING_NS if finished_at_ns > slot.current.updated_at_ns else 0
-    )
-    return max(snapshot.all_stopped_at_ns, reassigned_at_ns)
+    return SlotUpdate(slot, phase)
 
 
 def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:
@@ -361,7 +338,7 @@ def _is_unplaceable(snapshot: Snapshot, slot: Slot) -> bool:
         return True
     if _may_be_placed(current):
         return False
-    if current.pinned_node_id is not None and is_placed_elsewhere(snapshot, current):
+    if current.pinned_node_id is not None and revision in snapshot.placed_revisions:
         return True
     previous_tasks = (
         task for task in reversed(slot.tasks) if task.revision != revision and task.node_id
@@ -375,11 +352,6 @@ def _is_unplaceable(snapshot: Snapshot, slot: Slot) -> bool:
 def _may_be_placed(task: Task) -> bool:
     """Return whether a task has a node, or the scheduler has not tried to place it yet."""
     return task.node_id is not None or not task.status.error
-
-
-def is_placed_elsewhere(snapshot: Snapshot, waiting: Task) -> bool:
-    """Return whether other nodes have accepted tasks of the same revision as this pinned task."""
-    return waiting.revision in snapshot.placed_revisions
 
 
 def last_rejected_task(slot: Slot) -> Task | None:
@@ -406,8 +378,7 @@ def _is_from_earlier_update(slot: Slot, status: UpdateStatus) -> bool:
     current = slot.current
     if not is_given_up(current) or current.created_at_ns >= status.started_at_ns:
         return False
-    has_failed = current.status.state in (TaskState.FAILED, TaskState.REJECTED)
-    return current is not slot.tasks[-1] or has_failed
+    return current is not slot.tasks[-1] or current.status.state in FAILURES
 
 
 def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
@@ -458,25 +429,16 @@ def _healthy_update(
     )
 
 
-def _failure(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> tuple[Text, Cause | None]:
-    """Return the message and cause of the update's failure in a slot, or ("", None)."""
-    for task in slot.tasks:
-        is_target = task.revision == snapshot.service.task_revision
-        finished_at_ns = task.finished_at_ns if task.finished_at_ns is not None else snapshot.now_ns
-        if (
-            is_target
-            and finished_at_ns >= status.started_at_ns
-            and (_exited_early(snapshot, task, status) or _completed_before_takeover(slot, task))
-        ):
-            detail = explain_status(task.status)
-            return f"{_label(task)}: " + detail, task.status.cause
-        if is_target and (failed := _find_failed_dependent(snapshot, task, status)):
-            return f"{_label(failed)}: " + explain_status(failed.status), failed.status.cause
+def _find_failed_task(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Task | None:
+    """Return the task, of the service or of a dependent, that fails the update in a slot."""
+    for task in (task for task in slot.tasks if task.revision == slot.target):
+        has_exited = _exited_early(snapshot, task, status) or _completed_before_takeover(slot, task)
+        if has_exited and (task.finished_at_ns or snapshot.now_ns) >= status.started_at_ns:
+            return task
+        if failed := _find_failed_dependent(snapshot, task, status):
+            return failed
     current = slot.current
-    if is_given_up(current) and current.status.state in (TaskState.FAILED, TaskState.REJECTED):
-        reason = current.status.error or current.status.state.value
-        return f"{_label(current)}: " + reason, current.status.cause
-    return "", None
+    return current if is_given_up(current) and current.status.state in FAILURES else None
 
 
 def _completed_before_takeover(slot: Slot, task: Task) -> bool:
@@ -503,21 +465,14 @@ def _list_judged_dependents(
 
 def _find_failed_dependent(snapshot: Snapshot, owner: Task, status: UpdateStatus) -> Task | None:
     """Return a dependent that exited early in an instance that this update has created."""
-    if not snapshot.dependents or owner.created_at_ns < status.started_at_ns:
+    if owner.created_at_ns < status.started_at_ns or not is_progressing(owner):
         return None
-    dependents = _list_judged_dependents(snapshot, owner, status) if is_progressing(owner) else []
-    failed = (
-        task
-        for member, task in dependents
-        if _exited_early(member, task, status) and not _is_abandoned(member.service, task)
-    )
-    return next(failed, None)
-
-
-def _is_abandoned(service: Service, task: Task) -> bool:
-    """Return whether a task has a revision that its service is rolling back, or has rolled back."""
-    is_rollback = service.update is not None and service.update.state.is_rollback
-    return is_rollback and task.revision != service.task_revision
+    for member, task in _list_judged_dependents(snapshot, owner, status):
+        update, target = member.service.update, member.service.task_revision
+        is_rolled_back = update is not None and update.state.is_rollback and task.revision != target
+        if _exited_early(member, task, status) and not is_rolled_back:
+            return task
+    return None
 
 
 def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
@@ -526,15 +481,11 @@ def _exited_early(snapshot: Snapshot, task: Task, status: UpdateStatus) -> bool:
     A task that has become unhealthy counts too. It will exit soon, but possibly after the monitor
     period.
     """
-    has_exited = task.status.state in (TaskState.FAILED, TaskState.REJECTED) or (
-        task.status.state is TaskState.COMPLETE and not is_done(snapshot, task)
-    )
-    is_unhealthy = (
-        task.is_wanted and task.status.state is TaskState.RUNNING and not is_running(task)
-    )
-    if not has_exited and not (is_unhealthy and task.unhealthy_at_ns is not None):
+    has_exited = task.status.state in EXITS and not is_done(snapshot, task)
+    is_down = task.is_wanted and task.status.state is TaskState.RUNNING and not is_running(task)
+    if not has_exited and not (is_down and task.unhealthy_at_ns is not None):
         return False
-    failed_at_ns = task.unhealthy_at_ns if task.unhealthy_at_ns is not None else task.finished_at_ns
+    failed_at_ns = task.unhealthy_at_ns or task.finished_at_ns
     if task.healthy_at_ns is None or failed_at_ns is None:
         return True
     return failed_at_ns < snapshot.timeline.add(task.healthy_at_ns, status.policy.monitor_ns)
@@ -544,35 +495,11 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
     """Return the deadline for a slot to become healthy before it counts as failed.
 
     The timeout starts when this update first changed the slot, but not before the old task has
-    stopped.
+    stopped, and it starts again after each wait that is not the fault of the revision.
     """
-    current = slot.current
-    since_ns, stop_ns = status.started_at_ns, 0
-    if current.healthy_at_ns is not None:
-        failed_at_ns = next(
-            (at for at in (current.unhealthy_at_ns, current.finished_at_ns) if at is not None), None
-        )
-        unready_at_ns = 0 if current.status.is_ready else current.ready_changed_at_ns
-        if current.instance is not None and current.instance.awaited:
-            unready_at_ns = max(
-                unready_at_ns, current.healthy_at_ns, current.instance.changed_at_ns
-            )
-        since_ns = max(since_ns, failed_at_ns or unready_at_ns or current.updated_at_ns)
-        if current.status.is_health_unknown:
-            since_ns = max(since_ns, _unresponsive_until_ns(snapshot, slot))
-    else:
-        attempts = itertools.takewhile(
-            lambda task: task.healthy_at_ns is None, reversed(slot.chain)
-        )
-        # Ignore attempts from before the update was resumed, since it reached the slot later.
-        created = (
-            task.created_at_ns for task in attempts if task.created_at_ns >= status.started_at_ns
-        )
-        since_ns = max(min(created, default=since_ns), _unresponsive_until_ns(snapshot, slot))
-    since_ns = max(since_ns, _nodes_changed_at_ns(snapshot, slot), _stopped_at_ns(snapshot, slot))
-    since_ns = max(since_ns, _unblocked_at_ns(snapshot, current))
-    if current.awaits_pacing:
-        since_ns = snapshot.now_ns
+    current, stop_ns = slot.current, 0
+    since_ns = max(status.started_at_ns, _unavailable_since_ns(slot, status))
+    since_ns = max(since_ns, *_list_waits_ns(snapshot, slot), _budget_wait_ns(snapshot, slot))
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
     membership, tasks = snapshot.membership, snapshot.tasks_in_slot(slot.number)
     former = () if membership is None else membership.list_former(tasks)
@@ -588,39 +515,41 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
     return snapshot.timeline.add(since_ns, stop_ns + start_ns)
 
 
-def _unblocked_at_ns(snapshot: Snapshot, task: Task) -> int:
-    """Return when the last hold on a task's instance ended, or its owners became healthy."""
-    members = (snapshot, *snapshot.dependents.values())
-    return max(
-        *(member.service.hold_ended_at_ns for member in members),
-        *(owner.healthy_at_ns or 0 for owner in snapshot.list_owners(task)),
-        0,
-    )
+def _unavailable_since_ns(slot: Slot, status: UpdateStatus) -> int:
+    """Return when a slot's current task stopped being available, or when its attempts began."""
+    task = slot.current
+    if task.healthy_at_ns is None:
+        attempts = itertools.takewhile(lambda t: t.healthy_at_ns is None, reversed(slot.chain))
+        # Ignore attempts from before the update was resumed, since it reached the slot later.
+        created = (t.created_at_ns for t in attempts if t.created_at_ns >= status.started_at_ns)
+        return min(created, default=0)
+    unready_at_ns = 0 if task.status.is_ready else task.ready_changed_at_ns
+    if task.instance is not None and task.instance.awaited:
+        unready_at_ns = max(unready_at_ns, task.healthy_at_ns, task.instance.changed_at_ns)
+    return task.unhealthy_at_ns or task.finished_at_ns or unready_at_ns or task.updated_at_ns
 
 
-def _unresponsive_until_ns(snapshot: Snapshot, slot: Slot) -> int:
-    """Return when a slot's nodes were last unresponsive, which is not its revision's fault."""
-    if snapshot.is_delayed_by_node(slot.current):
-        return snapshot.now_ns
-    nodes = (snapshot.nodes.get(task.node_id) for task in slot.chain if task.node_id)
-    return max((node.unresponsive_until_ns for node in nodes if node), default=0)
+def _list_waits_ns(snapshot: Snapshot, slot: Slot) -> Iterator[int]:
+    """Yield until when a slot has waited for holds, its owners, its nodes and the pacing."""
+    current, members = slot.current, (snapshot, *snapshot.dependents.values())
+    yield from (member.service.hold_ended_at_ns for member in members)
+    yield from (owner.healthy_at_ns or 0 for owner in snapshot.list_owners(current))
+    needs_report = current.healthy_at_ns is None or current.status.is_health_unknown
+    if needs_report:
+        nodes = (snapshot.nodes.get(task.node_id) for task in slot.chain if task.node_id)
+        yield from (node.unresponsive_until_ns for node in nodes if node)
+    if current.awaits_pacing or (needs_report and snapshot.is_delayed_by_node(current)):
+        yield snapshot.now_ns
 
 
-def _nodes_changed_at_ns(snapshot: Snapshot, slot: Slot) -> int:
-    """Return when a node of a slot under a disruption budget last changed, or 0 for other slots.
+def _budget_wait_ns(snapshot: Snapshot, slot: Slot) -> int:
+    """Return until when a slot may have waited because of a disruption budget, or 0.
 
-    Such an update may wait for a lost or drained node for any length of time.
-    """
-    return max(map(snapshot.node_changed_at_ns, slot.tasks)) if snapshot.budget() else 0
-
-
-def _stopped_at_ns(snapshot: Snapshot, slot: Slot) -> int:
-    """Return when a slot under a disruption budget last stopped a healthy task, or else 0.
-
-    The successor in a restart or move may have been waiting for the budget until then.
+    The wait ends when a lost or drained node changes, or a restart or move stops a healthy task.
     """
     stopped = (t for t in slot.tasks if t.status.state is TaskState.SHUTDOWN and t.healthy_at_ns)
-    return max((t.finished_at_ns or 0 for t in stopped), default=0) if snapshot.budget() else 0
+    ends = *map(snapshot.node_changed_at_ns, slot.tasks), *(t.finished_at_ns or 0 for t in stopped)
+    return max(ends) if snapshot.budget() else 0
 
 
 def _label(task: Task) -> str:

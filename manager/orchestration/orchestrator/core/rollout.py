@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.members import find_leader
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.states import EXITS, DesiredState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text, join_text
@@ -62,7 +62,6 @@ NAMED_LIMIT = 5
 PLACEMENT_RECHECK_NS = 10 * SECOND_NS
 _UNLIMITED = 2**31
 _UNFINISHED = (Phase.OUTDATED, Phase.CROWDED, *HELD_BACK, Phase.IN_FLIGHT)
-_EXITED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
 
 @dataclass(frozen=True)
@@ -105,7 +104,7 @@ def _was_missed(slot: Slot, status: UpdateStatus) -> bool:
     """
     last = slot.tasks[-1]
     has_failed = slot.number in status.failed_slots or (
-        last.revision == slot.target and last.status.state in _EXITED
+        last.revision == slot.target and last.status.state in EXITS
     )
     return slot.is_serving and slot.current.revision != slot.target and not has_failed
 

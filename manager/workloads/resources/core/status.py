@@ -37,7 +37,6 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
 )
 from skep.manager.orchestration.orchestrator.core.following import has_given_up
 from skep.manager.orchestration.orchestrator.core.progress import (
-    is_placed_elsewhere,
     last_rejected_task,
 )
 from skep.manager.orchestration.orchestrator.core.slots import (
@@ -268,7 +267,7 @@ def _is_unavailable(snapshot: Snapshot, slot: Slot) -> bool:
     details = {} if current.status.cause is None else dict(current.status.cause.details)
     # A node that has just become active again has not been evaluated yet.
     is_rejected = bool(current.status.error) and "ready" not in details
-    return is_rejected and is_placed_elsewhere(snapshot, current)
+    return is_rejected and current.revision in snapshot.placed_revisions
 
 
 def _unavailable_slot_problems(
