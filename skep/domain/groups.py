@@ -83,6 +83,10 @@ class Group:
         owner = self.owners[name]
         return (owner, *self.find_owners(owner)) if owner else ()
 
+    def find_dependents(self, name: str) -> tuple[str, ...]:
+        """Return the members that are bound to a member, directly or not."""
+        return tuple(member for member in self.owners if name in self.find_owners(member))
+
     def dependents_of(self, name: str) -> tuple[str, ...]:
         """Return the members that are bound directly to a member."""
         return tuple(member for member, owner in self.owners.items() if owner == name)

@@ -119,7 +119,7 @@ def _is_stopped(view: ServiceView) -> bool:
 def _find_bound(views: Sequence[ServiceView], name: str) -> set[str]:
     """Return a service and those that use its namespaces, which stop and start with it."""
     groups = find_groups(view.service.spec for view in views)
-    return {name, *(row for g in groups for row in g.members if name in g.find_owners(row))}
+    return {name, *(row for g in groups for row in g.find_dependents(name))}
 
 
 async def _report(

@@ -6,11 +6,10 @@ have once its update has finished. Until then, a dependent without an owner only
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator
 
 from skep.domain.checks.groups import GroupProblem, find_problems
-from skep.domain.groups import Group, build_group, owner_of, owners_of
+from skep.domain.groups import Group, build_group, owner_of
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
@@ -19,6 +18,8 @@ from skep.domain.updates import Obstacle, find_overlap_obstacle, has_state
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.scaling import scale
+
+Specs = dict[str, ServiceSpec]
 
 
 def group_of(view: View, service: Service) -> Group | None:
@@ -36,38 +37,25 @@ def group_of(view: View, service: Service) -> Group | None:
     return build_group(member.spec for member in members) if len(members) > 1 else None
 
 
-def _is_member(view: View, service: Service) -> bool:
-    has_dependents = any(True for _ in view.dependents_of(service.name))
-    return has_dependents or bool(owners_of(service.spec))
-
-
-def _has_groups(stack: Stack | None) -> bool:
-    return stack is not None and any(map(owners_of, stack.spec.services))
-
-
-def list_changed_stacks(tx: Transaction) -> list[Stack]:
-    """Return the stacks in which a transaction may change a group, now or in its later steps."""
+def list_changed_stacks(tx: Transaction) -> Iterator[tuple[Stack, Specs, Specs]]:
+    """Yield the stacks that a transaction changes, with `list_final_specs` before and after it."""
     ids: dict[str, None] = {}
-    has_groups = functools.cache(lambda stack_id: _has_groups(tx.get(Stack, stack_id)))
-    for before, after in tx.rows():
-        if isinstance(after, Stack):
-            leaving = (*after.leaving, *(() if after.update is None else after.update.removed))
-            rows = filter(None, (tx.get(Service, ref) or tx.named(Service, ref) for ref in leaving))
-            if has_groups(after.id) or any(_is_member(tx, row) for row in rows):
-                ids[after.id] = None
-        elif isinstance(after, Service) and after.stack_id and after.stack_id not in ids:
-            old = before if isinstance(before, Service) else None
-            if old and (old.spec, old.is_removing) == (after.spec, after.is_removing):
-                continue
-            if has_groups(after.stack_id) or any(
-                _is_member(tx, row) for row in (after, old or after)
-            ):
-                ids[after.stack_id] = None
-    stacks = (tx.get(Stack, stack_id) for stack_id in ids)
-    return [stack for stack in stacks if stack is not None and not stack.is_removing]
+    for old, new in tx.rows():
+        if isinstance(new, Stack) and _differs(old, new, "spec", "update", "leaving"):
+            ids[new.id] = None
+        elif isinstance(new, Service) and _differs(old, new, "spec", "is_removing"):
+            ids[new.stack_id or ""] = None
+    for stack in filter(None, (tx.get(Stack, stack_id) for stack_id in ids)):
+        if not stack.is_removing:
+            before = list_final_specs(tx.base, tx.base.get(Stack, stack.id))
+            yield stack, before, list_final_specs(tx, stack)
 
 
-def list_final_specs(view: View, stack: Stack | None) -> dict[str, ServiceSpec]:
+def _differs(old: object, new: object, *fields: str) -> bool:
+    return old is None or any(getattr(old, name) != getattr(new, name) for name in fields)
+
+
+def list_final_specs(view: View, stack: Stack | None) -> Specs:
     """Return the specs of a stack's services as they will be after its update and its teardown."""
     if stack is None:
         return {}
@@ -82,7 +70,7 @@ def list_final_specs(view: View, stack: Stack | None) -> dict[str, ServiceSpec]:
     } | list_waiting(stack)
 
 
-def list_waiting(stack: Stack | None) -> dict[str, ServiceSpec]:
+def list_waiting(stack: Stack | None) -> Specs:
     """Return the specs that a stack's active update has yet to apply, by service name."""
     if stack is None or stack.update is None or not stack.update.state.is_active:
         return {}
@@ -90,9 +78,7 @@ def list_waiting(stack: Stack | None) -> dict[str, ServiceSpec]:
     return {spec.name: spec for spec in stack.spec.services if spec.name in names} if names else {}
 
 
-def find_new_problem(
-    stack: Stack, before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
-) -> GroupProblem | None:
+def find_new_problem(stack: Stack, before: Specs, after: Specs) -> GroupProblem | None:
     """Return a problem that a change to a stack's services introduces.
 
     A paused update can leave a problem behind, which must not block the changes that resolve it.
@@ -107,8 +93,6 @@ def find_restore_problem(view: View, spec: ServiceSpec) -> str:
     """Return why a service's group does not allow one of its earlier specs, or "" if it does."""
     service = view.named(Service, spec.name)
     if service is None or (stack := view.get(Stack, service.stack_id or "")) is None:
-        return ""
-    if not (owners_of(spec) or _is_member(view, service) or _has_groups(stack)):
         return ""
     specs = list_final_specs(view, stack)
     problem = find_new_problem(stack, specs, specs | {spec.name: spec})
@@ -153,18 +137,12 @@ def pair_restored_counts(tx: Transaction, name: str) -> None:
 def find_dependent_obstacle(view: View, service: Service) -> Obstacle | None:
     """Return why a dependent, direct or not, should not run in two instances of a slot at once."""
     group = group_of(view, service)
-    if group is None:
-        return None
-    for name in (names := list(group.dependents_of(service.name))):
-        names += group.dependents_of(name)
+    for name in () if group is None else group.find_dependents(service.name):
         row = view.named(Service, name)
-        if row is None or row.is_stopped:
+        if row is None or row.is_stopped or row.spec.update.order is not None:
             continue
         tasks = tuple(view.tasks_of_service(row.id))
-        is_declared = row.spec.update.order is not None
-        if not is_declared and (
-            has_state(row.spec, tasks) or find_overlap_obstacle(row.spec, tasks)
-        ):
+        if has_state(row.spec, tasks) or find_overlap_obstacle(row.spec, tasks):
             return Obstacle(f"the dependent {name}, which must not run twice")
     return None
 

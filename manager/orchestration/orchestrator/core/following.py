@@ -14,7 +14,7 @@ members therefore share their parallelism.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import Service, Task
@@ -28,7 +28,7 @@ from skep.manager.orchestration.orchestrator.core.desired_slots import (
     find_stable_revision,
 )
 from skep.manager.orchestration.orchestrator.core.membership import Instance, Membership
-from skep.manager.orchestration.orchestrator.core.plan import Decision, Plan
+from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.progress import slot_update
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
@@ -73,7 +73,7 @@ def stop_ownerless(snapshot: Snapshot, membership: Membership, plan: Plan) -> bo
 def split_instances(snapshot: Snapshot, membership: Membership) -> list[Track]:
     """Return a track with the primary instance of each slot, and tracks for further instances.
 
-    Lost instances are omitted. An instance without a task is a missing slot of its track.
+    Lost instances are omitted. An instance without a task has no slot in its track.
     """
     ranks: list[dict[int, Instance]] = [{}]
     for number, instances in membership.instances.items():
@@ -92,24 +92,16 @@ def split_instances(snapshot: Snapshot, membership: Membership) -> list[Track]:
 
 
 def _build_track(snapshot: Snapshot, membership: Membership, is_primary: bool) -> Track:
-    slots, missing = {}, {}
+    tasks: list[Task] = []
     for number, instance in snapshot.instances.items():
         bindings = {other.owner_id for other in membership.instances[number]}
-        tasks = [
-            task
-            for task in snapshot.tasks_in_slot(number)
-            if task.desired_state is not DesiredState.REMOVE
-            and (
-                instance.owner_id in task.owner_task_ids
-                # A task from before the service had this owner runs until it is replaced.
-                or (is_primary and task.is_wanted and bindings.isdisjoint(task.owner_task_ids))
-            )
-        ]
-        if tasks:
-            slots[number] = Slot(number, tuple(sort_by_age(tasks)), snapshot.service.task_revision)
-        else:
-            missing[number] = instance.root.pinned_node_id
-    return Track(snapshot, slots, DesiredSlots(slots, missing))
+        for task in snapshot.tasks_in_slot(number):
+            # A task from before the service had this owner runs until it is replaced.
+            is_former = is_primary and task.is_wanted and bindings.isdisjoint(task.owner_task_ids)
+            if is_former or instance.owner_id in task.owner_task_ids:
+                tasks.append(task)
+    slots = slots_of(tasks, snapshot.service.task_revision)
+    return Track(snapshot, slots, DesiredSlots(slots))
 
 
 def follow_owners(
@@ -117,7 +109,7 @@ def follow_owners(
 ) -> list[Track]:
     """Give each instance a task of the right revision.
 
-    Return the tracks without missing slots, and without the slots that this step has changed.
+    Return the tracks without the slots that this step has changed.
     """
     _wait_for_lost(snapshot, membership, plan)
     ahead = {slot for hold in snapshot.service.holds if hold.node_id for slot in hold.slots}
@@ -166,16 +158,10 @@ def has_given_up(snapshot: Snapshot, task: Task) -> bool:
 def _is_exhausted(member: Snapshot, number: int) -> bool:
     """Return whether a member's task has exited by itself in a slot, and is not restarted."""
     membership, tasks = member.membership, member.tasks_in_slot(number)
-    current = sort_by_age(
-        task
-        for task in tasks
-        if task.desired_state is not DesiredState.REMOVE
-        if membership is None or membership.has_owners(task)
-    )
-    if not current or any(task.is_wanted for task in current):
-        return False
-    last = Slot(number, tuple(current), member.service.task_revision).current
-    return last.status.state in EXITS
+    bound = [task for task in tasks if membership is None or membership.has_owners(task)]
+    slot = slots_of(bound, member.service.task_revision).get(number)
+    is_down = not any(task.is_wanted for task in bound)
+    return is_down and slot is not None and slot.current.status.state in EXITS
 
 
 def find_idle_owner(
@@ -207,19 +193,14 @@ def _awaits_owner_exit(task: Task, now_ns: int, plan: Plan) -> bool:
 
 def _wait_for_lost(snapshot: Snapshot, membership: Membership, plan: Plan) -> None:
     """Keep the tasks of lost instances, except for those that could start unchecked later."""
-    for task in _list_lost(snapshot, membership.instances):
+    lost = {i.owner_id for slot in membership.instances.values() for i in slot if i.is_lost}
+    for task in snapshot.tasks if lost else ():
+        if lost.isdisjoint(task.owner_task_ids) or not task.is_wanted or task.is_terminal:
+            continue
         if task.node_id is None:
             plan.decide().stop(task, "its owner's node is lost")
         elif task.lost_at_ns is None and (reason := snapshot.loss_reason(task)):
             plan.decide().mark_lost(task, snapshot.now_ns, reason)
-
-
-def _list_lost(snapshot: Snapshot, instances: Mapping[int, Sequence[Instance]]) -> Iterator[Task]:
-    for number, candidates in instances.items():
-        lost = {instance.owner_id for instance in candidates if instance.is_lost}
-        for task in snapshot.tasks_in_slot(number) if lost else ():
-            if lost.intersection(task.owner_task_ids) and task.is_wanted and not task.is_terminal:
-                yield task
 
 
 def _choose_primary_revisions(
@@ -283,7 +264,7 @@ def _is_outdated(track: Track, slot: Slot, revisions: Sequence[int]) -> bool:
 
 def _replace(snapshot: Snapshot, number: int, slot: Slot | None, revision: int, plan: Plan) -> None:
     """Create a task in an instance in place of its `slot`, without using a restart attempt."""
-    decision, instance = Decision(), snapshot.instances[number]
+    decision, instance = plan.decide(), snapshot.instances[number]
     for old in () if slot is None else slot.tasks:
         if old.is_wanted:
             decision.stop(old, "outdated for its instance")
@@ -294,7 +275,6 @@ def _replace(snapshot: Snapshot, number: int, slot: Slot | None, revision: int, 
     if decision.updated or snapshot.is_blocked(new):
         new = replace(new, desired_state=DesiredState.READY)
     decision.create(new, f"follows {instance.root.name}")
-    plan.decisions.append(decision)
 
 
 def find_busy_slots(snapshot: Snapshot, membership: Membership) -> frozenset[int] | None:

@@ -61,10 +61,7 @@ class Membership:
     @functools.cached_property
     def downstream(self) -> tuple[Service, ...]:
         """The service's dependents, direct or not, unless they are stopped or being removed."""
-        names = {self.service.name}
-        for name, owner in self.group.owners.items() if self.group else ():
-            if owner in names:
-                names.add(name)
+        names = self.group.find_dependents(self.service.name) if self.group else ()
         rows = (row for name, row in self.others.items() if name in names)
         return tuple(row for row in rows if not (row.is_stopped or row.is_removing))
 
@@ -114,11 +111,8 @@ class Membership:
             return False
         return service.update.state.is_active and task.revision != service.task_revision
 
-    def _find_owner(self, task: Task) -> Task | None:
-        return self.view.get(Task, task.owner_task_ids[0]) if task.owner_task_ids else None
-
     def _name_owner(self, task: Task) -> str:
-        return owner.service_name if (owner := self._find_owner(task)) else ""
+        return next((owner.service_name for owner in self.list_owners(task)), "")
 
     def _is_lost(self, task: Task) -> bool:
         if task.node_id is None:
@@ -128,7 +122,7 @@ class Membership:
 
     def list_owners(self, task: Task) -> list[Task]:
         """Return the tasks to which a task is bound, directly or not."""
-        owner = self._find_owner(task)
+        owner = self.view.get(Task, task.owner_task_ids[0]) if task.owner_task_ids else None
         return [] if owner is None else [owner, *self.list_owners(owner)]
 
     def has_owners(self, task: Task) -> bool:
@@ -193,9 +187,9 @@ def read_membership(view: View, service: Service, tasks: Iterable[Task]) -> Memb
         return None
     group = group_of(view, service)
     is_member = group is not None or bool(owner_of(service.spec))
-    if not is_member and (update := service.update) is not None:
+    if not is_member and service.update is not None and service.update.state.is_paused:
         # A paused update gives new slots the previous revision.
-        base = spec_of(view, service.id, update.base_revision) if update.state.is_paused else None
+        base = spec_of(view, service.id, service.update.base_revision)
         is_member = base is not None and bool(owner_of(base))
     is_member = is_member or any(task.owner_task_ids for task in tasks)
     return Membership(view, service, group) if is_member else None

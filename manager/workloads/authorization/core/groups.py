@@ -7,7 +7,6 @@ or replace the restricted member, such as a VPN or a firewall, while the others 
 from __future__ import annotations
 
 from skep.domain.rows.objects import Service
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import group_rules
@@ -17,9 +16,7 @@ from skep.manager.workloads.authorization.core.restrictions import list_restrict
 
 def check_removals(tx: Transaction, user: User) -> None:
     """Raise CallError if a user removes only a part of a group that the user could not deploy."""
-    for stack in group_rules.list_changed_stacks(tx):
-        before = group_rules.list_final_specs(tx.base, tx.base.get(Stack, stack.id))
-        remaining = group_rules.list_final_specs(tx, stack)
+    for _, before, remaining in group_rules.list_changed_stacks(tx):
         for name in sorted(before.keys() - remaining.keys()):
             service = tx.base.named(Service, name)
             partners = [] if service is None else group_rules.list_partners(tx.base, service)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems
@@ -23,6 +23,7 @@ from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import group_rules
+from skep.manager.orchestration.services.group_rules import Specs
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.orchestration.services.scaling import scale
 from skep.manager.workloads.resources.core.members import check_members
@@ -42,10 +43,9 @@ def check_groups(tx: Transaction) -> None:
                 f"service {after.name!r} is not in a stack, and namespaces can be shared only "
                 "within a stack; deploy it from a stack file"
             )
-    for stack in group_rules.list_changed_stacks(tx):
-        before = group_rules.list_final_specs(tx.base, tx.base.get(Stack, stack.id))
-        after_specs = group_rules.list_final_specs(tx, stack)
-        for name in sorted(before.keys() - after_specs.keys()):
+    for stack, before, after_specs in group_rules.list_changed_stacks(tx):
+        owners = {name for spec in after_specs.values() for name in owners_of(spec)}
+        for name in sorted(owners & (before.keys() - after_specs.keys())):
             if _is_removed_by_docker_client(tx, stack, name):
                 del before[name]
             elif users := [spec.name for spec in after_specs.values() if name in owners_of(spec)]:
@@ -55,14 +55,12 @@ def check_groups(tx: Transaction) -> None:
                 )
         if problem := group_rules.find_new_problem(stack, before, after_specs):
             raise failed_precondition(problem.message)
-        _check_autoscaled_writers(tx, tuple(after_specs.values()), before)
+        _check_autoscaled_writers(tx, before, after_specs)
         _check_plane(tx, before, after_specs)
         _check_membership(tx.base, stack, before, after_specs)
 
 
-def _check_membership(
-    view: View, stack: Stack, before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
-) -> None:
+def _check_membership(view: View, stack: Stack, before: Specs, after: Specs) -> None:
     """Reject a service that joins or leaves a group while one of its owners gets new tasks.
 
     The two rollouts are not coordinated, so they may interrupt the service or fail. Fixes and
@@ -112,9 +110,7 @@ def _is_finished(update: StackUpdate | UpdateStatus | None) -> bool:
     return update is None or not (update.state.is_active or update.state.is_paused)
 
 
-def _check_plane(
-    view: View, before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec]
-) -> None:
+def _check_plane(view: View, before: Specs, after: Specs) -> None:
     """Reject a group that starts to use Skep's networks if no node can attach containers."""
     if not (names := _find_attached_members(after) - _find_attached_members(before)):
         return
@@ -128,7 +124,7 @@ def _check_plane(
         )
 
 
-def _find_attached_members(specs: Mapping[str, ServiceSpec]) -> set[str]:
+def _find_attached_members(specs: Specs) -> set[str]:
     members = (specs[name] for group in find_groups(specs.values()) for name in group.members)
     return {
         spec.name
@@ -147,13 +143,10 @@ def _is_removed_by_docker_client(view: View, stack: Stack, name: str) -> bool:
     return revision is not None and revision.is_from_docker_api and not is_listed
 
 
-def _check_autoscaled_writers(
-    view: View, specs: Sequence[ServiceSpec], before: dict[str, ServiceSpec]
-) -> None:
+def _check_autoscaled_writers(view: View, before: Specs, after: Specs) -> None:
     """Reject a group whose autoscaler could give a member's storage a second writer."""
-    by_name = {spec.name: spec for spec in specs}
-    for group in find_groups(specs):
-        members = [by_name[name] for name in group.members]
+    for group in find_groups(after.values()):
+        members = [after[name] for name in group.members]
         lead = next((spec for spec in members if spec.autoscale), None)
         if lead is None or all(before.get(spec.name) == spec for spec in members):
             continue
@@ -219,10 +212,8 @@ def pair_counts(
     groups = find_groups(stack.services)
     if not groups:
         return stack
-    specs, kept = (
-        {spec.name: spec for spec in stack.services},
-        dict.fromkeys(stack.preserve_replicas),
-    )
+    specs = {spec.name: spec for spec in stack.services}
+    kept = dict.fromkeys(stack.preserve_replicas)
     for group in groups:
         members = [specs[name] for name in group.members]
         explicit = [spec for spec in members if is_written(spec.name) and spec.name not in kept]
