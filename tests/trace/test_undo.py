@@ -72,6 +72,8 @@ __all__ = ["stage"]
 
 CONTAINER: dict[str, Any] = {"engine": DOCKER, "image": "app"}
 LABEL = (("team", "blue"),)
+BACK = (NetworkSpec(name="back"),)
+ALIASED = (NetworkUse(network="back", aliases=("pool",)),)
 NEEDS_API = (after("web", "api", Condition.HEALTHY),)
 
 
@@ -560,6 +562,30 @@ def test_abort_does_not_restore_a_writer_whose_storage_a_later_service_has(stage
     abort(stage)
     assert not stage.service("db").spec.task.run.mounts
     assert "postgres has taken over the storage of db" in stack_update(stage).message
+
+
+def test_shared_alias_does_not_hide_that_storage_was_taken(stage: Stage) -> None:
+    first, second = (db(1, name, networks=ALIASED) for name in ("db", "postgres"))
+    bare = db(1, mounts=(), networks=ALIASED)
+    deploy(stage, api(1), first, networks=BACK)
+    deploy(stage, api(2), bare, networks=BACK)
+    deploy(stage, api(2), bare, second, networks=BACK)
+    abort(stage)
+    assert not stage.service("db").spec.task.run.mounts
+    assert "postgres has taken over the storage of db" in stack_update(stage).message
+
+
+def test_alias_that_is_still_shared_does_not_prevent_a_rollback(stage: Stage) -> None:
+    deploy(stage, service("api", networks=ALIASED), web(1), networks=BACK)
+    ports = (Port(target=80, published=8080),)
+    policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
+    failing = web(CRASHING, networks=ALIASED, ports=ports, update=policy)
+    for spec in (web(2, networks=ALIASED), failing):
+        stage.update(spec)
+        run(stage)
+    status = stage.service("web").update
+    assert status is not None
+    assert status.state is UpdateState.ROLLBACK_COMPLETED, status.message
 
 
 def start_rollback(stage: Stage, stalled: str, **target: int) -> None:

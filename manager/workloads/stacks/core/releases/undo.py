@@ -273,27 +273,30 @@ def _list_rivals(
     others += (change.before for change in changes.values() if change.before)
     deployed = [by_name(row.spec.services) for row in history]
 
-    def find_shared(first: ServiceSpec | None, second: ServiceSpec | None) -> str:
-        if first is None or second is None or first.mode.is_job or second.mode.is_job:
-            return ""
-        exposure = get_declared(first)
-        if subtract(exposure, get_declared(second)) != exposure:
-            return "traffic"
-        return "storage" if is_handed_over(view, first, second) else ""
-
-    def describe_claims(spec: ServiceSpec | None) -> object:
-        return spec and (spec.task.run.mounts, get_declared(spec))
+    def list_shared(first: ServiceSpec | None, second: ServiceSpec | None) -> Iterator[str]:
+        if first and second and not (first.mode.is_job or second.mode.is_job):
+            if is_handed_over(view, first, second):
+                yield "storage"
+            if subtract(get_declared(first), get_declared(second)) != get_declared(first):
+                yield "traffic"
 
     for name, change in changes.items():
-        has_lost = describe_claims(change.before) != describe_claims(change.after)
-        for other in (spec for spec in others if spec.name != name) if has_lost else ():
-            resource = find_shared(change.before, other)
-            # Services that a deploy has declared side by side share it on purpose.
-            intended = (
-                find_shared(listed.get(name), listed.get(other.name)) for listed in deployed
-            )
-            if resource and resource not in intended:
-                yield f"{other.name} has taken over the {resource} of {name}"
+        released = set(_list_released(change))
+        for other in (spec for spec in others if spec.name != name) if released else ():
+            for resource in list_shared(change.before, other):
+                # Services that a deploy has declared side by side share it on purpose.
+                intended = (list_shared(row.get(name), row.get(other.name)) for row in deployed)
+                if resource in released and not any(resource in shared for shared in intended):
+                    yield f"{other.name} has taken over the {resource} of {name}"
+
+
+def _list_released(change: SpecChange) -> Iterator[str]:
+    """Yield the kinds of resources that a change may have left to other services."""
+    old, new = change.before, change.after
+    if old and (not new or old.task.run.mounts != new.task.run.mounts):
+        yield "storage"
+    if old and (not new or not subtract(get_declared(old), get_declared(new)).is_empty):
+        yield "traffic"
 
 
 def is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
