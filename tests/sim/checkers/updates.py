@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
+from skep.domain.exposure import get_declared, subtract
 from skep.domain.groups import owners_of
 from skep.domain.members import budget_of, is_numbered
 from skep.domain.messages.control import RemoveResponse, WatchAction
@@ -29,6 +30,7 @@ from skep.domain.storage import (
     has_writable_storage,
     storage_of,
     writable_storage_of,
+    write_same_storage,
 )
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -88,6 +90,8 @@ class UpdateChecker:
     _tasks: dict[ServiceId, dict[TaskId, Task]] = field(default_factory=dict)
     _revisions: dict[str, Revision] = field(default_factory=dict)
     _releases: dict[str, Release] = field(default_factory=dict)
+    _stack_specs: dict[str, list[ServiceSpec]] = field(default_factory=dict)
+    """Every spec that a stack's services have had, by stack ID."""
     _given_up: set[str] = field(default_factory=set)
     _successors: set[str] = field(default_factory=set)
     _just_stopped: set[TaskId] = field(default_factory=set)
@@ -199,6 +203,8 @@ class UpdateChecker:
 
     def _service(self, new: Service, tables: Tables) -> None:
         old = self._services.get(new.id)
+        if new.stack_id and (old is None or old.revision != new.revision):
+            self._stack_specs.setdefault(new.stack_id, []).append(new.spec)
         if old is None or old.update == new.update:
             return
         before, after = old.update, new.update
@@ -338,6 +344,7 @@ class UpdateChecker:
         if (stack := tables.get(Stack, new.stack_id or "")) and stack.update:
             names -= set(stack.update.removed)
         can_roll_back &= base is not None and names.issuperset(owners_of(base.spec))
+        can_roll_back &= base is not None and not self._is_taken(new, base.spec)
         # A user who deploys with --keep, or rolls the stack back, has chosen this version.
         can_roll_back &= not any(
             row.is_open and row.status.keep_on_failure and new.name in row.status.list_names()
@@ -345,6 +352,20 @@ class UpdateChecker:
         )
         if status.policy.failure_action is FailureAction.ROLLBACK and can_roll_back:
             self.fail(f"{context}: should have rolled back to revision {status.base_revision}")
+
+    def _is_taken(self, service: Service, old: ServiceSpec) -> bool:
+        """Return whether an old spec's storage or traffic has gone to another service of its stack.
+
+        Storage counts even if that service is gone, because it may have changed the data.
+        """
+        released = subtract(get_declared(old), get_declared(service.spec))
+        names = {row.name for row in self._services.values()}
+        return any(
+            write_same_storage(old, spec)
+            or (spec.name in names and subtract(released, get_declared(spec)) != released)
+            for spec in self._stack_specs.get(service.stack_id or "", ())
+            if spec.name != service.name
+        )
 
     def _check_completed(self, new: Service, status: UpdateStatus, context: str) -> None:
         """Check that an update does not complete if too many slots never served."""
