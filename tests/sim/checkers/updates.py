@@ -673,7 +673,10 @@ class UpdateChecker:
         idle = [tasks for tasks in slots.values() if not any(map(is_serving, tasks))]
         serving = len(slots) - len(idle)
         status, minimum = service.update, self._count(service)
-        rules = (minimum, status and (status.state, status.policy, status.started_at_ns))
+        # A global service can lose one node and gain another at once.
+        is_global = service.spec.mode is ServiceMode.GLOBAL
+        size = {tasks[-1].pinned_node_id for tasks in slots.values()} if is_global else minimum
+        rules = (size, status and (status.state, status.policy, status.started_at_ns))
         # With too many slots, serving slots may be removed, depending on the spread.
         are_all_serving = serving >= max(minimum, len(slots))
         floor.is_armed = are_all_serving or (floor.is_armed and rules == floor.rules)
