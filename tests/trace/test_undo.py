@@ -132,11 +132,15 @@ def test_rollback_skips_canaries_that_were_never_promoted(undecided: Stage, fix:
         roll_back(undecided)
 
 
-@pytest.mark.parametrize("ending", ["aborted", "replaced", "down"])
+@pytest.mark.parametrize("ending", ["aborted", "replaced", "undone", "pruned", "down"])
 def test_explicit_target_cannot_release_a_canary(undecided: Stage, ending: str) -> None:
     deploy(undecided, api(2), web(3))
     if ending == "replaced":
         deploy(undecided, api(4), web(3))
+    elif ending == "undone":
+        roll_back(undecided, 1)
+    elif ending == "pruned":
+        deploy(undecided, web(3), prune=True)
     else:
         abort(undecided)
     if ending == "down":
@@ -157,6 +161,26 @@ def test_rollback_of_a_stack_that_is_down_does_not_release_its_canary(undecided:
         roll_back(undecided, 3)
     roll_back(undecided)
     assert serving(undecided) == ["1", "1"]
+
+
+def test_rollback_of_a_stack_that_is_down_does_not_apply_a_waiting_change(stage: Stage) -> None:
+    for version, hotfix in ((1, 1), (2, 1), (2, 3)):
+        deploy(stage, api(version), web(version), service("mail", hotfix), dependencies=NEEDS_API)
+    operate(stage, take_down_stack)
+    run(stage)
+    roll_back(stage)
+    assert serving(stage, "api", "web", "mail") == ["1", "1", "1"]
+
+
+def test_rollback_of_a_stack_that_is_down_gives_storage_no_second_writer(undecided: Stage) -> None:
+    deploy(undecided, api(2), web(1), db(1))
+    order = (after("db", "api", Condition.HEALTHY), after("new", "api", Condition.HEALTHY))
+    for hotfix in (1, 2):
+        deploy(undecided, api(3), web(hotfix), db(2, mounts=()), db(2, "new"), dependencies=order)
+    operate(undecided, take_down_stack)
+    run(undecided)
+    roll_back(undecided)
+    assert sum(bool(spec.task.run.mounts) for spec in undecided.stack().spec.services) == 1
 
 
 def test_explicit_target_restores_a_canary_that_was_promoted_later(undecided: Stage) -> None:

@@ -22,7 +22,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.storage import write_same_storage
+from skep.domain.storage import writable_storage_of, write_same_storage
 from skep.errors import Rejected
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -105,7 +105,7 @@ def check_target(view: View, stack: Stack, target: StackRevision) -> None:
         history = [] if service is None else list_service_history(view, service)
         released = [row.spec for row in history if row.outcome not in _UNPROMOTED]
         released += (old for old in committed if old.name == spec.name)
-        if service is None:
+        if service is None and (spec.name in listed or not released):
             released.append(listed.get(spec.name, spec))
         if spec.canary.is_enabled and not any(is_same_version(old, spec) for old in released):
             problem = "was aborted, or is not known to have been promoted"
@@ -180,12 +180,14 @@ def restore(
 
 
 def _list_standing(view: View, stack: Stack) -> dict[str, ServiceSpec]:
-    """Return the stack's specs, without the canaries that taking it down has cut short."""
+    """Return the stack's specs, without the updates that taking it down has cut short."""
     specs = by_name(stack.spec.services)
     releases = records.list_releases(view, stack.id) if stack.is_down else []
     for name, change in {c.name: c for row in reversed(releases) for c in row.changes}.items():
-        if name in specs and specs[name].canary.is_enabled and change.before == change.after:
-            specs[name] = _get_declared(change) or specs[name]
+        if name in specs and change.before == change.after and (old := _get_declared(change)):
+            # Storage that the update has given up may have another writer by now.
+            is_safe = {*writable_storage_of(old)} <= {*writable_storage_of(specs[name])}
+            specs[name] = old if is_safe or specs[name].canary.is_enabled else specs[name]
     return specs
 
 
