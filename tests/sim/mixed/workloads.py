@@ -18,6 +18,7 @@ from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability, Node, NodeDescription
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import Quota
 from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.preview import PreviewSpec
@@ -298,7 +299,8 @@ async def run_images(stage: Stage) -> None:
     registry.push(auto_updates.FIXED)
     await stacks.wait_for_update(stage.world, cluster, auto_updates.STACK)
     stack = read_tables(cluster).named(Stack, auto_updates.STACK)
-    if not cluster.is_calm and stack and stack.update and stack.update.state.is_paused:
+    update = stack.update if stack else None
+    if not cluster.is_calm and update and update.state is UpdateState.ROLLBACK_PAUSED:
         # A fault has failed a rollback too. Image updates leave the next decision to a user.
         await auto_updates.start_deploy(client, next(numbers), watch_s=10)
     await stage.world.eventually(
