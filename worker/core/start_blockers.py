@@ -96,14 +96,14 @@ def _has_unrecorded_volumes(new: TaskMachine) -> bool:
 def _removed_writer(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:
     """Return the name of a removed task that still writes to the same storage as `new`, or "".
 
-    Managers delete such a task while its node is unreachable, so they cannot wait for it to stop
-    when the node reconnects.
+    Managers delete or give up such a task while its node is unreachable, so they cannot wait for it
+    to stop when the node reconnects.
     """
     spec, task = new.assignment.spec, new.assignment.task
     if not has_writable_storage(spec, (task,)) or not forbids_overlap(spec, (task,)):
         return ""
     for old in machines:
-        if old.is_dropped and old is not new and old.may_run:
+        if old is not new and old.may_run and not old.is_awaited:
             is_same_volume = not set(task.volumes).isdisjoint(old.status.volumes)
             if is_same_volume or write_same_storage(spec, old.assignment.spec):
                 return old.assignment.task.name

@@ -106,6 +106,7 @@ class TaskMachine:
         self.status = status
         self.is_dropped = False
         """Whether the leader no longer assigns the task."""
+        self._is_recorded_as_ended = False
         self.is_released = False
         """Whether the leader has requested shutdown. The set of retained volumes is final from then
         on.
@@ -146,6 +147,11 @@ class TaskMachine:
     def is_finished(self) -> bool:
         """Whether the task has reached a terminal state."""
         return self.status.state in TERMINAL
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the managers wait for the task's exit. They give up the tasks of a lost node."""
+        return not (self.is_dropped or self._is_recorded_as_ended)
 
     @property
     def may_run(self) -> bool:
@@ -238,6 +244,7 @@ class TaskMachine:
         self._has_new_addresses |= addresses.differ(self.assignment, assignment)
         self.assignment = addresses.with_addresses_of(self.assignment, assignment)
         self.is_released = not assignment.task.is_wanted
+        self._is_recorded_as_ended = assignment.task.is_terminal
         updated = stopping.with_policy_of(self.assignment, assignment)
         if updated != self.assignment:
             previous, self.assignment = self.assignment, updated

@@ -69,8 +69,8 @@ class StrayTasks:
     """Finds the tasks that still use storage or devices although nobody waits for them to stop.
 
     The managers and `skep.worker.core.start_blockers` order the tasks that they know. That leaves
-    tasks that the managers have deleted, tasks that the agent has lost from its state, and
-    containers that a user has started again. The agent stops all of these, but that takes time.
+    tasks that the managers have deleted or given up, tasks that the agent has lost from its state,
+    and containers that a user has started again. The agent stops all of these, but that takes time.
 
     Methods return what to wait for, or "". `list_running` is None on a node without containers.
     """
@@ -113,7 +113,7 @@ class StrayTasks:
         for running in await self.list_running() if self.list_running else ():
             core = self.core()
             machine = None if core is None else core.task(running.task_id)
-            if machine is None or machine.is_finished or machine.is_dropped:
+            if machine is None or machine.is_finished or not machine.is_awaited:
                 strays.append(running)
         return strays
 

@@ -17,7 +17,7 @@ from skep.client import ClientError, connect
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import Volume
+from skep.domain.rows.objects import Task, Volume
 from tests.sim.cluster import groups
 from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
 from tests.sim.cluster.database_stacks import STOP_AFTER_S
@@ -133,6 +133,12 @@ async def _repair(stage: Stage) -> None:
     """Activate all nodes, give up the data of removed nodes, and let all operations end."""
     cluster, client = stage.cluster, stage.client
     await storms.wait_for_nodes(cluster)
+    # A process may outlive SIGKILL for a while, and its volumes cannot be recovered until then.
+    await stage.world.eventually(
+        "the tasks that the managers have given up exit",
+        lambda: not _has_strays(cluster),
+        within_s=storms.CONVERGED_WITHIN_S,
+    )
     # An operation may need an active node, and may drain one.
     for is_last in (False, True):
         for worker in cluster.workers:
@@ -140,6 +146,12 @@ async def _repair(stage: Stage) -> None:
         await DataOperator(cluster, client).accept_losses()
         if not is_last:
             await wait_for_operations(cluster, ENDED_WITHIN_S)
+
+
+def _has_strays(cluster: SimCluster) -> bool:
+    tables = read_tables(cluster)
+    rows = (tables.get(Task, process.task.id) for process in cluster.list_running())
+    return any(row is None or row.is_terminal for row in rows)
 
 
 async def _converge(cluster: SimCluster) -> None:

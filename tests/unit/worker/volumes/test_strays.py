@@ -11,9 +11,12 @@ from skep.domain.base import TaskId, replace
 from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.copies import ExpectedCopy, LocalCopy
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import DOCKER, UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
+from skep.worker.core.events import EventTime
+from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import RunningTask
 from skep.worker.storage.core.copies import ForeignMount, find_foreign_writer
 from skep.worker.volumes.runner import JobRunner
@@ -39,6 +42,17 @@ def writer(mount: Mount, order: UpdateOrder | None = None) -> Assignment:
     return replace(assignment(), spec=replace(spec, task=task, update=UpdatePolicy(order=order)))
 
 
+def machine_of(recorded: TaskState | None) -> TaskMachine:
+    """Return a running task that the managers have in this state, or have deleted."""
+    running, at = assignment("old", state=TaskState.RUNNING), EventTime(now=0.0, wall_ns=0)
+    machine = TaskMachine(running, running.task.status)
+    if recorded is None:
+        machine.drop(at)
+    else:
+        machine.assign(at, assignment("old", desired=DesiredState.SHUTDOWN, state=recorded))
+    return machine
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strays", "new", "waits"),
@@ -47,8 +61,9 @@ def writer(mount: Mount, order: UpdateOrder | None = None) -> Assignment:
         (strays_of(("/srv",)), writer(BIND), True),
         (strays_of(None), writer(VOLUME), True),
         (strays_of(("data",), mock.Mock(is_finished=True)), writer(VOLUME), True),
-        (strays_of(("data",), mock.Mock(is_finished=False, is_dropped=True)), writer(VOLUME), True),
-        (strays_of(None, mock.Mock(is_finished=False, is_dropped=False)), writer(VOLUME), False),
+        (strays_of(("data",), machine_of(None)), writer(VOLUME), True),
+        (strays_of(("data",), machine_of(TaskState.ORPHANED)), writer(VOLUME), True),
+        (strays_of(None, machine_of(TaskState.RUNNING)), writer(VOLUME), False),
         (strays_of(("other", "/srv/db2")), writer(BIND), False),
         (strays_of(("data",)), writer(replace(VOLUME, is_read_only=True)), False),
         (strays_of(("data",)), writer(VOLUME, UpdateOrder.START_FIRST), False),
@@ -60,10 +75,13 @@ def test_a_writer_waits_only_for_strays_on_its_storage(
     assert (WRITING in asyncio.run(strays.find_before_start(new))) is waits
 
 
-def test_a_stray_task_blocks_restores_and_deletions_but_not_backups(node: Node) -> None:
+@pytest.mark.parametrize("machine", [None, machine_of(TaskState.ORPHANED)])
+def test_a_stray_task_blocks_restores_and_deletions_but_not_backups(
+    node: Node, machine: TaskMachine | None
+) -> None:
     async def check() -> None:
         copy, delete = ExpectedCopy(name="data", id=await node.claim()), mock.AsyncMock()
-        node.jobs = JobRunner({DOCKER: node.inventory}, strays=strays_of(("data",)))
+        node.jobs = JobRunner({DOCKER: node.inventory}, strays=strays_of(("data",), machine))
         with pytest.raises(Rejected, match=WRITING):
             await node.run_job(BackupAction.SWAP, copy=copy)
         with pytest.raises(Retryable, match=WRITING):
