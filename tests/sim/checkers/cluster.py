@@ -94,6 +94,7 @@ class ClusterChecker:
         self._nodes_before: dict[str, Node] = {}
         self._respecified: set[str] = set()
         self._up_or_lost: set[TaskId] = set()
+        self._lost: set[TaskId] = set()
         self.nodes_down = 0
         self.moves: set[tuple[TaskState, TaskState]] = set()
 
@@ -232,6 +233,8 @@ class ClusterChecker:
             self._fail(f"{context}: invalid initial state")
         if new.status.is_up or new.lost_at_ns is not None:
             self._up_or_lost.add(new.id)
+        if new.lost_at_ns is not None:
+            self._lost.add(new.id)
         if new.node_id is not None and new.id not in self._placed:
             self._placed[new.id] = new.node_id
             self._check_placement(new, tables, context)
@@ -319,8 +322,8 @@ class ClusterChecker:
             if sibling.run_slot == task.run_slot and sibling.is_wanted
             if track_of(tables, sibling) == track_of(tables, task)
             if sibling.owner_task_ids == task.owner_task_ids
-            # A job's task that has ended on a lost node is history, whatever its desired state.
-            if not (sibling.run and sibling.is_terminal and sibling.lost_at_ns is not None)
+            # Each attempt of a job stays desired when its node is lost, because it may complete.
+            if not (sibling.run and (sibling.lost_at_ns is not None or sibling.id in self._lost))
         ]
         if len(desired) < 2:
             return
