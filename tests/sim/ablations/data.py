@@ -159,7 +159,7 @@ DATA = {
         "rename", EMPTY_STORAGE, _inherit_nothing
     ),
     "a rename without pruning is rejected": _during_replacement(
-        "rename without pruning", SECOND_WRITER, _stub(renames, "find_renames", [])
+        "rename without pruning", SECOND_WRITER, _stub(renames, "apply_renames", {})
     ),
     "a second rename is rejected": _during_replacement(
         "second rename during the first",

@@ -7,7 +7,6 @@ because a renamed service takes its `pre_start` jobs along, and all of them moun
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_overlap
@@ -31,7 +30,6 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.handover import storage
 from skep.manager.workloads.stacks.core.handover.steps import is_handover_of
-from skep.manager.workloads.stacks.core.handover.storage import takes_over
 from skep.manager.workloads.stacks.core.releases.records import list_services
 
 # The topic of all candidates that have routes.
@@ -52,7 +50,7 @@ def plan_deploy(
     storage.remove_abandoned_heirs(tx, spec, list_services(tx, stack.id), pruned)
     services, declared = list_services(tx, stack.id), {item.name for item in spec.services}
     dropped = [service for service in services if service.name not in declared]
-    heirs = storage.apply_renames(tx, spec, storage.find_renames(tx, spec, dropped), pruned)
+    heirs = storage.apply_renames(tx, spec, dropped, pruned)
     planner = _Planner(tx, services, spec, pruned, heirs)
     handovers = _with_delays(spec, {old.name: planner.plan(old) for old in services})
     reject_chains(tx, stack, spec, handovers)
@@ -115,17 +113,6 @@ def _write(tx: Transaction, services: Sequence[Service], handovers: Handovers) -
             tx.update(replace(service, handover=handover))
 
 
-@dataclass(frozen=True)
-class _Candidate:
-    """A service of the new spec that may be a successor."""
-
-    spec: ServiceSpec
-    declared: Exposure
-    missing: Exposure
-    """What it declares, but does not serve yet."""
-    is_new: bool
-
-
 class _Planner:
     """Compares what a stack's services serve with what their new specs declare."""
 
@@ -143,15 +130,16 @@ class _Planner:
         self._served = {service.name: find_served(service, predecessors) for service in services}
         current = {service.name: service.spec for service in services}
         unfinished = {new.name for old in predecessors for new in old.list_successors()}
-        self._candidates: dict[str, _Candidate] = {}
+        self._new = (self._specs.keys() - current.keys()) | unfinished
+        # What each possible successor declares, and the part of that which it does not serve yet.
+        self._candidates: dict[str, tuple[Exposure, Exposure]] = {}
         # A stack may have hundreds of services, so they are not compared in pairs.
         self._by_topic: dict[Hashable, list[str]] = {}
         for item in spec.services:
             declared = get_declared(item)
             missing = subtract(declared, self._served.get(item.name, Exposure()))
-            is_new = item.name not in current or item.name in unfinished
-            if is_new or not missing.is_empty or item != current[item.name]:
-                self._candidates[item.name] = _Candidate(item, declared, missing, is_new)
+            if item.name in self._new or not missing.is_empty or item != current[item.name]:
+                self._candidates[item.name] = declared, missing
                 for topic in (*_list_topics(declared), *((_ROUTED,) if declared.requests else ())):
                     self._by_topic.setdefault(topic, []).append(item.name)
 
@@ -170,19 +158,19 @@ class _Planner:
         if gives_storage or (is_pruned and may_compete(old.spec)):
             related.update(self._candidates)
         for name in sorted(related.intersection(self._candidates) - {old.name}):
-            new = self._candidates[name]
-            gains = _select(new.missing, affected)
-            taken = _select(lost, new.declared)
+            new, (declared, missing) = self._specs[name], self._candidates[name]
+            gains = _select(missing, affected)
+            taken = _select(lost, declared)
             if gains.is_empty:
                 taken = Exposure(requests=taken.requests)
             successor = Successor(name=name, gains=gains, is_heir=name in heirs)
             takes_storage = successor.is_heir or (
-                gives_storage and storage.takes_storage(self._tx, new.spec, old, self._specs)
+                gives_storage and storage.takes_storage(self._tx, new, old, self._specs)
             )
             is_taker = takes_storage or not gains.is_empty or self._replaces(old, new)
             if is_taker or not taken.is_empty:
                 is_stop_first = is_taker and self._is_stop_first(
-                    old, new.spec, takes_storage=takes_storage
+                    old, new, takes_storage=takes_storage
                 )
                 successors.append(replace(successor, is_stop_first=is_stop_first))
                 released.append(taken)
@@ -197,13 +185,13 @@ class _Planner:
         )
         return _with_routes(handover, old)
 
-    def _replaces(self, old: Service, new: _Candidate) -> bool:
+    def _replaces(self, old: Service, new: ServiceSpec) -> bool:
         """Return whether a new service needs the host network or devices of a pruned one."""
         return (
             old.name in self._pruned
-            and new.is_new
-            and storage.is_same_application(new.spec, old.spec)
-            and compete_for_node(old.spec, new.spec, self._tx.all(Node))
+            and new.name in self._new
+            and storage.is_same_application(new, old.spec)
+            and compete_for_node(old.spec, new, self._tx.all(Node))
         )
 
     def _is_stop_first(self, old: Service, new: ServiceSpec, *, takes_storage: bool) -> bool:
@@ -359,10 +347,10 @@ def _reject_deadlocks(view: View, spec: StackSpec, handovers: Handovers) -> None
     specs = {item.name: item for item in spec.services}
     for giver in spec.services:
         current = view.named(Service, giver.name)
-        if current is None or not writable_storage_of(current.spec):
+        if current is None or not writable_storage_of(old_spec := current.spec):
             continue
         for taker in (specs[n] for n in sorted(graph.find_dependencies(giver.name) & specs.keys())):
-            if not write_same_storage(giver, taker) and takes_over(view, taker, current.spec):
+            if storage.takes_over(view, taker, old_spec) and not write_same_storage(giver, taker):
                 raise failed_precondition(
                     f"service {taker.name!r} takes over storage from {giver.name!r}, which depends "
                     "on it and would keep writing until then; deploy once without that dependency"

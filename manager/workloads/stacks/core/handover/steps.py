@@ -153,12 +153,8 @@ def _are_prepared(
     # A job may be waiting for another successor to run.
     if any(checker.is_waiting(spec.name) and not spec.mode.is_job for spec in takers):
         return False
-    rows = (
-        (new, view.named(Service, new.name))
-        for new in successors
-        if not checker.is_waiting(new.name)
-    )
-    present = [(new, row) for new, row in rows if row is not None]
+    applied = (new for new in successors if not checker.is_waiting(new.name))
+    present = [(new, row) for new in applied if (row := view.named(Service, new.name))]
     serving = len({task.slot for task in view.tasks_of_service(old.id) if is_serving(task)})
     return any(new.is_stop_first for new, _ in present) and all(
         _is_prepared(view, row, serving, is_stop_first=new.is_stop_first) for new, row in present
@@ -249,7 +245,7 @@ def _pass_on_vips(tx: Transaction, old: Service) -> Service:
     has_served = any(task.healthy_at_ns for task in tx.tasks_of_service(old.id))
     aliases = {*handover.released.aliases, *(handover.withheld.aliases if has_served else ())}
     aliases.update((use.network, old.name) for use in old.spec.task.networks)
-    for new in list_services(tx, old.stack_id or "") if aliases else ():
+    for new in list_services(tx, old.stack_id or ""):
         if new.id == old.id or (new.handover is not None and new.handover.is_pruned):
             continue
         uses = new.spec.task.networks

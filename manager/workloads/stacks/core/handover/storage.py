@@ -8,10 +8,10 @@ is scheduled where the data is stored, and starts when the old one has exited
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 
 from skep.domain.base import replace
+from skep.domain.revisions import by_name
 from skep.domain.rows.handovers import ServiceHandover
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
@@ -36,58 +36,42 @@ from skep.manager.workloads.resources.core.checks import mark_removed
 
 # An anonymous volume keeps its service's earlier names, so that a rollback to one finds it.
 _NAMES_LIMIT = 16
-
-
-@dataclass(frozen=True)
-class Rename:
-    """A service removed by a deploy, paired with the new service that takes over its storage."""
-
-    old: Service
-    new: ServiceSpec
-    anonymous: tuple[Volume, ...] = ()
-    """The anonymous volumes of the old service that the new one inherits."""
-
-
-def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> list[Rename]:
-    """Return the renames in a deploy that has not been written yet.
-
-    `dropped` lists the stack's services that are missing from the new spec.
-
-    Raises:
-        CallError: It is ambiguous which service takes over an anonymous volume.
-    """
-    heirs = _match_heirs(view, stack, dropped)
-    renames = []
-    for old in dropped:
-        volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
-        for new in stack.services:
-            if not _may_succeed(view, new, old):
-                continue
-            is_heir = heirs.get(old.name) == new.name
-            names = (volume.name for volume in volumes)
-            if is_heir or write_same_storage(old.spec, new) or writes_to_any(new, names):
-                renames.append(Rename(old, new, volumes if is_heir else ()))
-    return renames
+_Similarity = tuple[bool, ...]
 
 
 def apply_renames(
-    tx: Transaction, stack: StackSpec, renames: Sequence[Rename], pruned: Collection[str]
+    tx: Transaction, stack: StackSpec, dropped: Sequence[Service], pruned: Collection[str]
 ) -> dict[str, tuple[str, ...]]:
     """Pass volumes on to the new services, and return the heirs of each affected service by name.
 
-    `pruned` lists the names of the services that the deploy removes.
+    `dropped` lists the services that are missing from the new spec, which has not been written yet.
+    `pruned` names those that the deploy removes.
 
     Raises:
-        CallError: An old service is not pruned, and both services would write to the storage.
+        CallError: An old service is not pruned, and both services would write to the storage, or it
+            is ambiguous which service takes over an anonymous volume.
     """
+    owned = {r.name: () if r.name in stack.omitted else _anonymous_volumes(tx, r) for r in dropped}
+    pairs = [(old, new) for old in dropped for new in stack.services if _may_succeed(tx, new, old)]
+    similarity = {}
+    for old, new in pairs:
+        if score := _compare(tx, new, old, owned[old.name]):
+            # Named storage identifies a service's predecessor.
+            predecessors = [row for row in dropped if write_same_storage(row.spec, new)]
+            if not predecessors or old in predecessors:
+                similarity[old.name, new.name] = score
+    matches = set(_match_heirs(similarity))
     heirs: dict[str, tuple[str, ...]] = {spec.name: () for spec in stack.services}
-    for rename in renames:
-        old = rename.old
+    for old, new in pairs:
+        names = [volume.name for volume in owned[old.name]]
+        inherited = names if (old.name, new.name) in matches else []
+        if not (inherited or write_same_storage(old.spec, new) or writes_to_any(new, names)):
+            continue
         if old.name in pruned:
-            _inherit_volumes(tx, rename)
-            heirs[old.name] = (*heirs.get(old.name, ()), rename.new.name)
+            _inherit_volumes(tx, old, new, inherited)
+            heirs[old.name] = (*heirs.get(old.name, ()), new.name)
         elif old.name not in stack.omitted and _may_write(old):
-            raise failed_precondition(_describe_conflict(rename))
+            raise failed_precondition(_describe_conflict(old.spec, new, inherited))
     return heirs
 
 
@@ -99,14 +83,11 @@ def remove_abandoned_heirs(
     Raises:
         CallError: The deploy does not prune such an heir.
     """
-    specs = {service.name: service.spec for service in services}
-    abandoned = {
-        name
-        for old in services
-        for name in _list_storage_takers(old)
-        if name in old.heirs or (name in specs and write_same_storage(old.spec, specs[name]))
-    } - {spec.name for spec in stack.services}
-    for heir in (service for service in services if service.name in abandoned):
+    declared, givers = by_name(stack.services), [row for row in services if row.handover]
+    for heir in (row for row in services if row.name not in declared):
+        olds = (old for old in givers if heir.name in _list_storage_takers(old))
+        if not any(heir.name in o.heirs or write_same_storage(o.spec, heir.spec) for o in olds):
+            continue
         if heir.name not in pruned:
             raise failed_precondition(
                 f"service {heir.name!r} is waiting to take over storage, but is no longer in the "
@@ -248,67 +229,49 @@ def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
     return tuple(volumes_of_service(view, service, view.all(Volume)))
 
 
-def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> dict[str, str]:
-    """Return the name of the service that inherits each dropped service's anonymous volumes.
+def _match_heirs(similarity: dict[tuple[str, str], _Similarity]) -> Iterator[tuple[str, str]]:
+    """Yield the pairs of a dropped service and the one that inherits its anonymous volumes.
 
     The most similar pairs are matched first. A tie raises CallError: a wrong guess could start a
     database on another database's data, and skipping the match would start it with an empty volume.
     """
-    similarity: dict[tuple[str, str], tuple[bool, ...]] = {}
-    for old in dropped:
-        volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
-        for new in stack.services:
-            # Named storage identifies a service's predecessor.
-            predecessors = [
-                candidate for candidate in dropped if write_same_storage(candidate.spec, new)
-            ]
-            is_free = not predecessors or old in predecessors
-            if is_free and _may_succeed(view, new, old) and _may_inherit(view, new, old, volumes):
-                similarity[old.name, new.name] = _compare(new, old, volumes)
-    heirs: dict[str, str] = {}
     while similarity:
         best = max(similarity, key=similarity.__getitem__)
-        rivals = [pair for pair in similarity if pair[0] == best[0] or pair[1] == best[1]]
+        rivals = {pair for pair in similarity if pair[0] == best[0] or pair[1] == best[1]}
         if len(tied := [pair for pair in rivals if similarity[pair] == similarity[best]]) > 1:
-            raise failed_precondition(_describe_tie(tied))
-        heirs[best[0]] = best[1]
-        for pair in rivals:
-            del similarity[pair]
-    return heirs
+            old, new = (", ".join(sorted(set(names))) for names in zip(*tied, strict=True))
+            raise failed_precondition(
+                f"cannot determine which new service ({new}) takes over the anonymous volumes of "
+                f"which removed service ({old}); rename one service per deploy, and add or remove "
+                "similar services in a separate deploy"
+            )
+        yield best
+        similarity = {pair: score for pair, score in similarity.items() if pair not in rivals}
 
 
-def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> bool:
-    """Return whether a new service looks like the old one under a different name.
+def _compare(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> _Similarity:
+    """Return how much a new service looks like the old one under a different name, or () if not.
 
-    That is the case if it runs the same image repository, or declares an anonymous volume at the
-    same target.
+    It must have owned the volumes, run the same image repository, or declare an anonymous volume at
+    the same target. The strongest criteria come first.
     """
-    if not volumes or not may_retain_anonymous_volumes(new):
-        return False
+    is_heir, was_owner = new.name in old.heirs, _previously_owned(new, volumes)
+    is_peer = view.named(Service, new.name) is not None and not is_heir
+    if not volumes or is_peer or not may_retain_anonymous_volumes(new):
+        return ()
     # A service that was scaled up still has the volumes of its single replica. One that is being
     # renamed has already passed them on, and its successor may have been scaled up.
-    is_scaled_up = is_single_replica(old.spec) and not is_single_replica(new)
-    if is_scaled_up and not (old.heirs or _previously_owned(new, volumes)):
-        return False
-    if view.named(Service, new.name) is not None and new.name not in old.heirs:
-        return False
-    is_similar = _has_same_target(new, volumes) or _has_same_repository(new, old.spec)
-    return is_similar or _previously_owned(new, volumes)
-
-
-def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple[bool, ...]:
-    """Return a sort key for the similarity of two services, with the strongest criteria first."""
+    if is_single_replica(old.spec) and not (is_single_replica(new) or old.heirs or was_owner):
+        return ()
     run, old_run = new.task.run, old.spec.task.run
-    return (
-        new.name in old.heirs,
-        _previously_owned(new, volumes),
-        write_same_storage(old.spec, new),
-        _has_same_repository(new, old.spec),
-        _has_same_target(new, volumes),
-        run.mounts == old_run.mounts,
-        (run.command, run.args) == (old_run.command, old_run.args),
-        run.env == old_run.env,
-    )
+    targets = {normalize_path(mount.target) for mount in run.mounts if is_anonymous(mount)}
+    has_target = any(row.anonymous and row.anonymous.target in targets for row in volumes)
+    has_image = _has_same_repository(new, old.spec)
+    if not (was_owner or has_image or has_target):
+        return ()
+    has_command = (run.command, run.args) == (old_run.command, old_run.args)
+    details = run.mounts == old_run.mounts, has_command, run.env == old_run.env
+    return is_heir, was_owner, write_same_storage(old.spec, new), has_image, has_target, *details
 
 
 def _previously_owned(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
@@ -317,34 +280,28 @@ def _previously_owned(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
     return any(spec.name in (*mount.services, *mount.former_services) for mount in mounts)
 
 
-def _has_same_target(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
-    targets = {
-        normalize_path(mount.target) for mount in spec.task.run.mounts if is_anonymous(mount)
-    }
-    return any(volume.anonymous and volume.anonymous.target in targets for volume in volumes)
-
-
 def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
     first, second = spec.task.run.image, other.task.run.image
     # A process has no image.
     return bool(first and second) and parse_image(first).name == parse_image(second).name
 
 
-def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
+def _inherit_volumes(
+    tx: Transaction, giver: Service, spec: ServiceSpec, inherited: Container[str]
+) -> None:
     """Copy the volume locations of the old service's slots to the new service's slots.
 
     A service that already exists keeps its locations for the slots that the old one does not have,
     and all of them once it has started as the heir. Volumes that the old one has not used are
-    left alone.
+    left alone. `inherited` names the anonymous volumes that the new service also gets to own.
     """
-    old, new = rename.old.name, rename.new.name
+    old, new = giver.name, spec.name
     heir = tx.named(Service, new)
-    tasks = tx.tasks_of_service(heir.id) if heir and new in rename.old.heirs else ()
+    tasks = tx.tasks_of_service(heir.id) if heir and new in giver.heirs else ()
     has_started = any(task.healthy_at_ns for task in tasks)
-    inherited = {volume.id for volume in rename.anonymous}
     for volume in tx.all(Volume):
-        is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
-        if not is_mounted and volume.id not in inherited:
+        is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(spec))
+        if not is_mounted and volume.name not in inherited:
             continue
         if has_started and new in volume.ledger.services:
             continue
@@ -352,23 +309,17 @@ def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
         changed = _unbind(volume, (new,), slots if heir or not slots else None)
         changed = ledger.inherit(changed, old, new)
         mount = volume.anonymous
-        if mount is not None and volume.id in inherited:
+        if mount is not None and volume.name in inherited:
             names = (*(name for name in mount.services if name not in (old, new)), old, new)
             changed = replace(changed, anonymous=replace(mount, services=names[-_NAMES_LIMIT:]))
         if changed != volume:
             tx.update(changed)
 
 
-def _describe_conflict(rename: Rename) -> str:
-    old, new = rename.old, rename.new
-    shared = (
-        new_storage.name
-        for new_storage in storage_of(new)
-        for old_storage in storage_of(old.spec)
-        if new_storage.overlaps(old_storage)
-    )
+def _describe_conflict(old: ServiceSpec, new: ServiceSpec, inherited: Collection[str]) -> str:
+    shared = (item.name for item in storage_of(new) if any(map(item.overlaps, storage_of(old))))
     name = next(shared, "storage")
-    if rename.anonymous and not write_same_storage(old.spec, new):
+    if inherited and not write_same_storage(old, new):
         problem = f"runs the image or mounts the anonymous volume of {old.name!r}"
         risk = "would start without its data"
     else:
@@ -376,13 +327,4 @@ def _describe_conflict(rename: Rename) -> str:
     return (
         f"service {new.name!r} {problem}, which is no longer in the stack, and {risk}; if this is "
         "a rename, deploy with --prune; to run both services, declare both in the stack file"
-    )
-
-
-def _describe_tie(pairs: Sequence[tuple[str, str]]) -> str:
-    old, new = (sorted(set(names)) for names in zip(*pairs, strict=True))
-    return (
-        f"cannot determine which new service ({', '.join(new)}) takes over the anonymous volumes "
-        f"of which removed service ({', '.join(old)}); rename one service per deploy, and add or "
-        "remove similar services in a separate deploy"
     )

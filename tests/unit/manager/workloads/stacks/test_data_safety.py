@@ -27,6 +27,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount
 from skep.errors import CallError, Rejected
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core import removal
 from skep.manager.workloads.stacks.core.handover import storage as renames
 from skep.manager.workloads.stacks.core.handover.steps import advance_handovers
@@ -105,14 +106,22 @@ def list_places(volume: Volume) -> set[tuple[str, int, str]]:
     return places
 
 
+def rename(tx: Transaction, new: ServiceSpec, *dropped: Service) -> dict[str, bool]:
+    """Return the predecessors of `new`, and whether it now owns an anonymous volume of each."""
+    names = [row.name for row in dropped]
+    heirs = renames.apply_renames(tx, StackSpec(name="shop", services=(new,)), dropped, names)
+    owners = [row.anonymous.services for row in tx.all(Volume) if row.anonymous]
+    return {name: (name, new.name) in owners for name in names if name in heirs}
+
+
 @pytest.mark.parametrize("exists", [False, True])
 def test_successor_inherits_locations_and_keeps_its_own_only_if_it_exists(exists: bool) -> None:
     others, own = {("old", 1, "n1"), ("peer", 1, "n2")}, ("new", 3, "n4")
     volume = make_volume("shop_data", **make_places(*sorted(others), own))
     old = make_service(OLD)
-    tx = begin(old, volume, *([make_service(NEW)] if exists else []))
+    tx = begin(old, volume, *([make_service(make_spec("new"))] if exists else []))
     stack = StackSpec(name="shop", services=(NEW,))
-    renames.apply_renames(tx, stack, [renames.Rename(old, NEW)], ("old",))
+    renames.apply_renames(tx, stack, (old,), ("old",))
     kept = {*others, own} if exists else others
     assert list_places(get_volume(tx, "shop_data")) == {*kept, ("new", 1, "n1")}
 
@@ -147,8 +156,8 @@ def test_anonymous_volume_follows_a_rename_to_another_image(
     mount = AnonymousMount(target="/data", services=("old",), slot=1, former_services=("former",))
     old = make_service(make_spec("old", make_mount("")))
     tx = begin(make_stack(), old, make_volume("anonymous", anonymous=mount))
-    matches = renames.find_renames(tx, StackSpec(name="shop", services=(new,)), (old,))
-    assert [bool(rename.anonymous) for rename in matches] == ([inherits] if is_rename else [])
+    matches = rename(tx, new, old)
+    assert list(matches.values()) == ([inherits] if is_rename else [])
 
 
 @pytest.mark.parametrize(
@@ -161,16 +170,16 @@ def test_existing_service_can_be_a_successor(
 ) -> None:
     old = make_service(OLD, handover=renamed_to(*successors))
     tx = begin(make_stack(), old, make_service(current))
-    matches = renames.find_renames(tx, StackSpec(name="shop", services=(NEW,)), (old,))
+    matches = rename(tx, NEW, old)
     assert bool(matches) is is_rename
 
 
 @pytest.mark.parametrize(("schedule", "job"), [(SCHEDULE, JobStatus()), (None, ACTIVE)])
 def test_job_that_can_still_write_must_be_pruned(schedule: Schedule | None, job: JobStatus) -> None:
     old = make_service(replace(OLD, mode=JOB, schedule=schedule), job=job)
-    stack = StackSpec(name="shop", services=(NEW,))
+    stack = StackSpec(name="shop", services=(replace(NEW, mode=JOB),))
     with pytest.raises(CallError, match="both would write to it"):
-        renames.apply_renames(begin(old), stack, [renames.Rename(old, NEW)], ())
+        renames.apply_renames(begin(old), stack, (old,), ())
 
 
 @pytest.mark.parametrize(
@@ -323,8 +332,8 @@ def test_named_storage_decides_who_inherits_an_anonymous_volume() -> None:
         make_service(make_spec("other", DATA)),
     )
     tx = begin(make_stack(), old, other, make_anonymous_volume("old"))
-    matches = renames.find_renames(tx, StackSpec(name="shop", services=(NEW,)), (old, other))
-    assert [(rename.old.name, rename.anonymous) for rename in matches] == [("other", ())]
+    matches = rename(tx, NEW, old, other)
+    assert matches == {"other": False}
 
 
 @pytest.mark.parametrize(
@@ -343,8 +352,8 @@ def test_scaled_up_service_inherits_only_from_a_scaled_or_renamed_service(
         make_anonymous_volume("old"),
         *([make_service(new)] if successors else []),
     )
-    matches = renames.find_renames(tx, StackSpec(name="shop", services=(new,)), (old,))
-    assert any(rename.anonymous for rename in matches) is inherits
+    matches = rename(tx, new, old)
+    assert any(matches.values()) is inherits
 
 
 def test_mounting_an_anonymous_volume_by_name_does_not_take_ownership() -> None:
@@ -352,7 +361,7 @@ def test_mounting_an_anonymous_volume_by_name_does_not_take_ownership() -> None:
     new = make_spec("new", make_mount(volume.name))
     tx = begin(old, volume)
     stack = StackSpec(name="shop", services=(new,))
-    renames.apply_renames(tx, stack, [renames.Rename(old, new)], ("old",))
+    renames.apply_renames(tx, stack, (old,), ("old",))
     assert get_volume(tx, volume.name).anonymous == volume.anonymous
 
 
