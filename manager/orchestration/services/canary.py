@@ -16,7 +16,7 @@ from skep.domain.releases import is_same_version
 from skep.domain.rows.analysis import CanaryAnalysis, DependentsTally
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
-from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.rows.updates import UpdateStatus, as_paused
 from skep.domain.spec.canary import BUCKETS, FULL_SHARE
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.tables import View
@@ -77,18 +77,17 @@ def write_status(tx: Transaction, service: Service, canary: CanaryStatus) -> Ser
 
 def after_change(tx: Transaction, old: Service, new: Service, *, is_rollback: bool) -> Service:
     """Return `new`, the service after a spec change, with the status of its canary release."""
-    status, earlier = new.update, old.canary
+    status = new.update
     if status is None:
         return new
     # Resuming an update that was paused by an abort tries the canary again.
     was_aborted = old.update is not None and old.task_revision in old.update.retired_revisions
     if new.task_revision == old.task_revision and not (was_aborted and status.state.is_active):
         return replace(new, update=_continued(old, new, status, tx.now_ns))
-    is_promoted = earlier is not None and not earlier.phase.is_undecided
     canary = None if is_rollback else _start(tx, new, status)
     if canary is not None and old.update is not None:
         canary = replace(canary, analysis=_inherit_baseline(old.update.canary, tx.now_ns))
-    retired = _find_retired(tx, old, new, is_promoted=is_promoted)
+    retired = _find_retired(tx, old, new, is_undo=False)
     return replace(new, update=replace(status, canary=canary, retired_revisions=retired))
 
 
@@ -96,27 +95,22 @@ def after_rollback(tx: Transaction, old: Service, new: Service) -> Service:
     """Return `new`, the service after a rollback, with the status of its canary release."""
     status, canary = new.update, old.canary
     assert status is not None, new
-    is_promoted = canary is not None and not canary.phase.is_undecided
     if old.update is not None and canary is not None and canary.phase.keeps_stable:
         if new.task_revision == canary.revision:
             # Restoring earlier settings of the same canary must not promote it.
             continued = replace(new, update=replace(old.update, revision=new.revision))
             return after_change(tx, old, continued, is_rollback=True)
-        is_promoted = is_promoted and new.task_revision != canary.stable_revision
         aborted = replace(
             canary, phase=CanaryPhase.ABORTED, share=0, since_ns=tx.now_ns, verdict=status.reason
         )
         status = replace(status, canary=aborted)
-    retired = _find_retired(tx, old, new, is_promoted=is_promoted)
+    retired = _find_retired(tx, old, new, is_undo=True)
     return replace(new, update=replace(status, retired_revisions=retired))
 
 
 def as_failed(status: UpdateStatus, verdict: Text, now_ns: int) -> UpdateStatus:
     """Return the status of an update whose canary has failed. Its release decides what follows."""
-    message = "update paused: " + verdict
-    return replace(
-        status, state=UpdateState.PAUSED, reason=verdict, message=message, finished_at_ns=now_ns
-    )
+    return as_paused(replace(status, reason=verdict), "update paused: " + verdict, now_ns)
 
 
 def as_promoted(service: Service, verdict: str, now_ns: int) -> CanaryStatus:
@@ -199,15 +193,15 @@ def _start(tx: Transaction, service: Service, status: UpdateStatus) -> CanarySta
     )
 
 
-def _find_retired(
-    tx: Transaction, old: Service, new: Service, *, is_promoted: bool
-) -> tuple[int, ...]:
+def _find_retired(view: View, old: Service, new: Service, *, is_undo: bool) -> tuple[int, ...]:
     """Return the task revisions that must get no traffic once `old`'s release is abandoned."""
     retired = set(() if old.update is None else old.update.retired_revisions)
     canary = old.canary
     if canary is not None and canary.phase.keeps_stable:
+        is_reverted = is_undo and new.task_revision == canary.stable_revision
+        is_promoted = not (canary.phase.is_undecided or is_reverted)
         retired.add(canary.stable_revision if is_promoted else canary.revision)
     if not retired:
         return ()
-    desired = {task.revision for task in tx.tasks_of_service(old.id) if task.is_wanted}
+    desired = {task.revision for task in view.tasks_of_service(old.id) if task.is_wanted}
     return tuple(sorted((retired & desired) - {new.task_revision}))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import enum
+from typing import TypeVar
 
-from skep.domain.base import Struct
+from skep.domain.base import Struct, replace
 from skep.domain.rows.canary import CanaryStatus
 from skep.domain.rows.problems import Cause
 from skep.domain.spec.service import UpdatePolicy
@@ -230,3 +231,12 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     def list_names(self) -> set[str]:
         """Return the services that the update changes or removes."""
         return {*(change.name for change in self.services), *self.removed}
+
+
+_Status = TypeVar("_Status", UpdateStatus, StackUpdate)
+
+
+def as_paused(status: _Status, message: Text, now_ns: int) -> _Status:
+    """Return the status of an update or a rollback that waits for a user from now on."""
+    state = UpdateState.ROLLBACK_PAUSED if status.state.is_rollback else UpdateState.PAUSED
+    return replace(status, state=state, message=message, finished_at_ns=now_ns)

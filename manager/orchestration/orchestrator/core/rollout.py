@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.members import find_leader
 from skep.domain.rows.states import EXITS, DesiredState
-from skep.domain.rows.updates import UpdateState, UpdateStatus
+from skep.domain.rows.updates import UpdateState, UpdateStatus, as_paused
 from skep.domain.spec.service import FailureAction, UpdateOrder, UpdatePolicy
 from skep.domain.tasktext import Text, join_text
 from skep.manager.orchestration.orchestrator.core.disruptions import (
@@ -429,13 +429,8 @@ def give_up_update(
 
 
 def _paused_status(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
-    is_rollback = status.state.is_rollback
-    return replace(
-        status,
-        state=UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED,
-        message=f"{'rollback' if is_rollback else 'update'} paused due to " + status.reason,
-        finished_at_ns=snapshot.now_ns,
-    )
+    noun = "rollback" if status.state.is_rollback else "update"
+    return as_paused(status, f"{noun} paused due to " + status.reason, snapshot.now_ns)
 
 
 def _completed_status(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:

@@ -10,7 +10,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.releases import Release, ReleaseKind, list_active
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.updates import as_paused
 from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import StackSpec
 from skep.domain.spec.stacklabel import labeled_stack
@@ -130,8 +130,7 @@ def interrupt(tx: Transaction, stack: Stack, reason: str) -> None:
             records.save(tx, records.as_committed(release, tx.now_ns))
     update = stack.update
     if update is not None and (update.state.is_active or update.state.is_paused):
-        state = UpdateState.ROLLBACK_PAUSED if update.state.is_rollback else UpdateState.PAUSED
-        update = replace(update, state=state, message=reason, finished_at_ns=tx.now_ns)
+        update = as_paused(update, reason, tx.now_ns)
         update = replace(update, services=(), removed=(), awaiting_promotion=())
     tx.update(replace(stack, update=update, watch=None))
 

@@ -14,7 +14,7 @@ from skep.domain.messages.control import ServiceView, StackView
 from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import ReleaseWatch, Stack
-from skep.domain.rows.updates import StackUpdate, UpdateState
+from skep.domain.rows.updates import StackUpdate, UpdateState, as_paused
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.features import check_converted
 from skep.manager.database.store.core.tables import View
@@ -102,14 +102,7 @@ def delete_stack(tx: Transaction, stack: Stack) -> None:
 
 def pause(tx: Transaction, release: Release, message: Text) -> None:
     """Stop advancing a release until a user acts. The rollouts that it has started continue."""
-    is_rollback = release.status.state.is_rollback
-    status = replace(
-        release.status,
-        state=UpdateState.ROLLBACK_PAUSED if is_rollback else UpdateState.PAUSED,
-        message=message,
-        finished_at_ns=tx.now_ns,
-        awaiting_promotion=(),
-    )
+    status = replace(as_paused(release.status, message, tx.now_ns), awaiting_promotion=())
     save(tx, replace(release, status=status, watch=_end_watch(release)))
 
 
