@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import replace
 from skep.domain.releases import step_jobs
+from skep.domain.revisions import by_name, with_services
 from skep.domain.spec.order import DependencyGraph
 from skep.domain.spec.service import StackSpec
 from skep.errors import Rejected
@@ -53,37 +54,21 @@ def merge_services(current: StackSpec, part: StackSpec, existing: Iterable[str])
     `existing` names the stack's services in the cluster. Any that neither spec lists are marked as
     omitted, so that they are not mistaken for renamed services.
     """
-    new = {spec.name: spec for spec in part.services}
-    old_steps = {
-        job.name for spec in current.services if spec.name in new for job in step_jobs(spec)
-    }
-    specs = {
-        spec.name: spec
-        for spec in current.services
-        if spec.name in new or spec.name not in old_steps
-    } | new
+    old, new = by_name(current.services), by_name(part.services)
+    dropped = {job.name for name in old.keys() & new for job in step_jobs(old[name])} - new.keys()
+    specs = {name: spec for name, spec in (old | new).items() if name not in dropped}
     unselected = (spec.task.run.mounts for name, spec in specs.items() if name not in new)
     external = {m.source for mounts in unselected for m in mounts} & {*current.external_volumes}
     networks = {network.name: network for network in (*current.networks, *part.networks)}
-    order = (
-        *(item for item in current.dependencies if item.service not in new),
-        *part.dependencies,
-    )
-    kept = {
-        *part.preserve_replicas,
-        *(name for name in current.preserve_replicas if name not in new),
-    }
-    return replace(
+    edges = [edge for edge in current.dependencies if edge.service not in new]
+    edges += part.dependencies
+    kept = ({*current.preserve_replicas} - new.keys()).union(part.preserve_replicas)
+    merged = replace(
         part,
-        services=tuple(specs.values()),
         networks=tuple(networks.values()),
         external_volumes=tuple(sorted({*part.external_volumes, *external})),
         preserve_replicas=tuple(name for name in specs if name in kept),
-        dependencies=tuple(
-            sorted(
-                (item for item in order if item.service in specs and item.on in specs),
-                key=lambda item: (item.service, item.on),
-            )
-        ),
-        omitted=tuple(sorted({*part.omitted, *existing} - specs.keys() - old_steps)),
+        dependencies=tuple(sorted(edges, key=lambda edge: (edge.service, edge.on))),
+        omitted=tuple(sorted({*part.omitted, *existing} - specs.keys() - dropped)),
     )
+    return with_services(merged, specs.values())

@@ -15,6 +15,7 @@ from skep.domain.base import SECOND_NS, encode, lookup, pairs, replace
 from skep.domain.devices import without_reservations
 from skep.domain.fencing import without_default_fencing
 from skep.domain.options.templates import map_strings
+from skep.domain.revisions import by_name, with_services
 from skep.domain.rows.objects import Task
 from skep.domain.secret_variables import bind_secrets
 from skep.domain.shipping import is_shipped
@@ -93,9 +94,8 @@ def with_preserved_fields(
 
 def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether two specs run the same tasks. A forced restart is not a new version."""
-    return release_identity(with_preserved_fields(old, new)) == release_identity(
-        with_preserved_fields(new, old)
-    )
+    restarted = replace(old, task=replace(old.task, force_update=new.task.force_update))
+    return release_identity(restarted) == release_identity(new)
 
 
 def is_file_edit(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task]) -> bool:
@@ -148,19 +148,12 @@ def with_steps(stack: StackSpec) -> StackSpec:
     """
     jobs, order = list(stack.services), list(stack.dependencies)
     for service in stack.services:
-        waits_for = [
-            dependency for dependency in stack.dependencies if dependency.service == service.name
-        ]
-        last: list[Dependency] = []
-        for job in step_jobs(service):
-            jobs.append(job)
-            order += (
-                replace(dependency, service=job.name, is_restarted=False)
-                for dependency in waits_for
-            )
-            last = [Dependency(service=service.name, on=job.name, condition=Condition.COMPLETED)]
-            waits_for = last
-        order += last
+        edges = [edge for edge in stack.dependencies if edge.service == service.name]
+        for job in (steps := step_jobs(service)):
+            order += (replace(edge, service=job.name, is_restarted=False) for edge in edges)
+            edges = [Dependency(service=service.name, on=job.name, condition=Condition.COMPLETED)]
+        jobs += steps
+        order += edges if steps else ()
     order.sort(key=lambda dependency: (dependency.service, dependency.on))
     return replace(stack, services=tuple(jobs), dependencies=tuple(order))
 
@@ -168,13 +161,7 @@ def with_steps(stack: StackSpec) -> StackSpec:
 def without_steps(stack: StackSpec) -> StackSpec:
     """Return the stack without its pre-start step jobs. This is the inverse of `with_steps`."""
     names = {job.name for service in stack.services for job in step_jobs(service)}
-    return replace(
-        stack,
-        services=tuple(item for item in stack.services if item.name not in names),
-        dependencies=tuple(
-            item for item in stack.dependencies if not names.intersection((item.service, item.on))
-        ),
-    )
+    return with_services(stack, (spec for spec in stack.services if spec.name not in names))
 
 
 def with_releases_of(new: StackSpec, old: StackSpec) -> StackSpec:
@@ -183,25 +170,16 @@ def with_releases_of(new: StackSpec, old: StackSpec) -> StackSpec:
     Clients compute that variable before the manager resolves relative mounts, so it can differ
     between two versions of Skep even though the service stays the same.
     """
-    before = {spec.name: spec for spec in old.services}
-    unchanged = {
-        job.name
-        for spec in new.services
-        if spec.task.run.pre_start
-        and spec.name in before
-        and release_identity(spec) == release_identity(before[spec.name])
-        for job in step_jobs(spec)
-    }
-
-    def keep(job: ServiceSpec) -> ServiceSpec:
-        is_kept = job.name in unchanged and job.name in before
-        release = lookup(before[job.name].task.run.env, RELEASE) if is_kept else None
-        if release is None:
-            return job
-        run = replace(job.task.run, env=pairs({**dict(job.task.run.env), RELEASE: release}))
-        return replace(job, task=replace(job.task, run=run))
-
-    return replace(new, services=tuple(map(keep, new.services)))
+    before, specs = by_name(old.services), by_name(new.services)
+    for spec in (spec for spec in new.services if spec.task.run.pre_start and spec.name in before):
+        if release_identity(spec) != release_identity(before[spec.name]):
+            continue
+        for name in by_name(step_jobs(spec)).keys() & before.keys() & specs.keys():
+            job, release = specs[name], lookup(before[name].task.run.env, RELEASE)
+            if release is not None:
+                run = replace(job.task.run, env=pairs({**dict(job.task.run.env), RELEASE: release}))
+                specs[name] = replace(job, task=replace(job.task, run=run))
+    return replace(new, services=tuple(specs.values()))
 
 
 def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -235,19 +213,10 @@ def with_release(stack: StackSpec, current: Iterable[ServiceSpec], *new: Service
     specs = {item.name: item for item in current}
     scaled = {spec.name for spec in new if specs.get(spec.name, spec).replicas != spec.replicas}
     specs |= {item.name: item for spec in new for item in (spec, *step_jobs(spec))}
-    preserve_replicas = (
-        name for name in stack.preserve_replicas if name in specs and name not in scaled
-    )
-    order = (item for item in stack.dependencies if {item.service, item.on} <= specs.keys())
-    services = (specs[item.name] for item in stack.services if item.name in specs)
+    kept = tuple(name for name in stack.preserve_replicas if name not in scaled)
     omitted = {*stack.omitted, *specs} - {spec.name for spec in stack.services}
-    return replace(
-        stack,
-        services=tuple(services),
-        dependencies=tuple(order),
-        preserve_replicas=tuple(preserve_replicas),
-        omitted=tuple(sorted(omitted)),
-    )
+    stack = replace(stack, preserve_replicas=kept, omitted=tuple(sorted(omitted)))
+    return with_services(stack, (specs[item.name] for item in stack.services if item.name in specs))
 
 
 def step_run(service_run: RunSpec, step: Hook) -> RunSpec:
@@ -308,12 +277,9 @@ def _job(spec: ServiceSpec, step: Hook, number: int, release: str) -> ServiceSpe
 
 def _first_replica_run(spec: ServiceSpec) -> RunSpec:
     """Return the first replica's run spec. Volume names may depend on the slot."""
-    substitutions = (("{{.Task.Slot}}", "1"), ("{{.Service.Name}}", spec.name))
 
     def substitute(text: str, _: str) -> str:
-        for template, value in substitutions:
-            text = text.replace(template, value)
-        return text
+        return text.replace("{{.Task.Slot}}", "1").replace("{{.Service.Name}}", spec.name)
 
     return map_strings(spec.task.run, substitute)
 

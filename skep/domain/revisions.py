@@ -8,7 +8,7 @@ from skep.domain.base import replace
 from skep.domain.fencing import without_default_fencing
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.stacks import StackRevision
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_digest_of
 
 
 def is_same_release(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -29,6 +29,19 @@ def is_same_definition(old: ServiceSpec, new: ServiceSpec) -> bool:
         written_defaults=new.written_defaults,
         task=replace(old.task, force_update=new.task.force_update),
     )
+
+
+def list_differences(first: StackSpec, second: StackSpec) -> set[str]:
+    """Return the services that only one stack has, or that the two define differently."""
+    ours, theirs = by_name(first.services), by_name(second.services)
+    same = (n for n in ours.keys() & theirs.keys() if is_same_definition(ours[n], theirs[n]))
+    return {*ours, *theirs}.difference(same)
+
+
+def without_digests(stack: StackSpec) -> StackSpec:
+    """Clear image digests. The manager overwrites them, so they cannot identify a revision."""
+    services = (with_digest_of(spec, RunSpec()) for spec in stack.services)
+    return replace(stack, services=tuple(services))
 
 
 def is_service_number(revisions: Sequence[StackRevision], number: int) -> bool:
@@ -56,3 +69,14 @@ def resolve_revision(
 def by_name(specs: Iterable[ServiceSpec]) -> dict[str, ServiceSpec]:
     """Index service specs by name."""
     return {spec.name: spec for spec in specs}
+
+
+def with_services(stack: StackSpec, specs: Iterable[ServiceSpec]) -> StackSpec:
+    """Return a stack with these services, and without the settings that refer to any others."""
+    own = by_name(specs)
+    return replace(
+        stack,
+        services=tuple(own.values()),
+        dependencies=tuple(d for d in stack.dependencies if d.service in own and d.on in own),
+        preserve_replicas=tuple(name for name in stack.preserve_replicas if name in own),
+    )

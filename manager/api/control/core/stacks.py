@@ -200,7 +200,6 @@ class _Deploy:
         tx, request, old = self._tx, self._request, self._old
         if old is None:
             stack = Stack(id=StackId(self._new_id()), name=request.spec.name, spec=request.spec)
-            tx.create(stack)
             add_revision(tx, stack, is_checked=self._scope.is_checked, request=request)
         else:
             stack = self._revise(old)
@@ -219,7 +218,6 @@ class _Deploy:
             return old
         old, restored = docker_stacks.with_completion(tx, old), scope.restored
         stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old))
-        tx.update(stack)
         add_revision(
             tx,
             stack,

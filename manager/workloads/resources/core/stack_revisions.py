@@ -7,7 +7,12 @@ from collections.abc import Container, Iterator, Sequence
 
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.revisions import by_name, is_same_definition, resolve_revision
+from skep.domain.revisions import (
+    by_name,
+    list_differences,
+    resolve_revision,
+    without_digests,
+)
 from skep.domain.rows.canary import CanaryPhase
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
@@ -18,7 +23,6 @@ from skep.domain.rows.stacks import (
     stack_revision_id,
 )
 from skep.domain.rows.updates import PartialRollback, RevisionOutcome, UpdateState
-from skep.domain.spec.service import StackSpec, with_digest_of
 from skep.domain.tasktext import Text, edit_text
 from skep.errors import Rejected
 from skep.manager.database.store.core.authors import author_of
@@ -51,7 +55,7 @@ def add_revision(
     restored: StackRevision | None = None,
     **fields: object,
 ) -> None:
-    """Store a stack's current spec as a revision, and prune old revisions.
+    """Store a stack and the revision of its new spec, and prune old revisions.
 
     Args:
         tx: The transaction. Its caller is recorded as the author.
@@ -60,13 +64,16 @@ def add_revision(
         restored: For a rollback, the revision that it restores.
         fields: Other fields of the row. `removed` defaults to the services that have left the spec.
     """
+    (tx.create if tx.get(Stack, stack.id) is None else tx.update)(stack)
     previous = next(iter(revisions_of(tx, stack)), None)
     if previous and (versions := shipments.list_versions(tx.base, previous.spec.services)):
         tx.update(replace(previous, file_versions=versions))
     names = by_name(stack.spec.services)
     dropped = (s.name for s in (previous.spec.services if previous else ()) if s.name not in names)
     source = restored or request
-    is_mixed = restored is not None and _differs_from_commit(stack.spec, restored)
+    is_dirty = source is not None and source.is_dirty
+    if restored is not None and restored.git_commit:
+        is_dirty |= bool(list_differences(*map(without_digests, (restored.spec, stack.spec))))
     revision = StackRevision(
         id=stack_revision_id(stack.id, stack.revision),
         stack_id=stack.id,
@@ -78,7 +85,7 @@ def add_revision(
         author=author_of(tx),
         message="" if request is None else _one_line(request.message),
         git_commit="" if source is None else source.git_commit,
-        is_dirty=is_mixed or (source is not None and source.is_dirty),
+        is_dirty=is_dirty,
         restores=0 if restored is None else restored.number,
     )
     tx.create(replace(revision, **fields))
@@ -87,17 +94,6 @@ def add_revision(
     for row in revisions_of(tx, stack)[REVISION_HISTORY_LIMIT:]:
         if row.number not in needed:
             tx.remove(StackRevision, row.id)
-
-
-def _differs_from_commit(spec: StackSpec, restored: StackRevision) -> bool:
-    """Return whether a rollback to a revision with a commit keeps changes from later revisions."""
-    if not restored.git_commit:
-        return False
-    old, new = by_name(restored.spec.services), by_name(spec.services)
-    return old.keys() != new.keys() or not all(
-        is_same_definition(with_digest_of(old[name], service.task.run), service)
-        for name, service in new.items()
-    )
 
 
 def list_pending(view: View, release: Release) -> tuple[str, ...]:

@@ -69,7 +69,7 @@ def adopt_stack(tx: Transaction, name: str, new_id: NewId) -> Stack | None:
 
 
 def _create(tx: Transaction, spec: StackSpec, new_id: NewId, number: int = 1) -> Stack:
-    tx.create(stack := Stack(id=StackId(new_id()), name=spec.name, spec=spec, revision=number))
+    stack = Stack(id=StackId(new_id()), name=spec.name, spec=spec, revision=number)
     add_revision(tx, stack, note=NOTE, is_from_docker_api=True)
     return stack
 
@@ -178,7 +178,6 @@ def _change(tx: Transaction, stack: Stack, name: str, spec: ServiceSpec | None) 
         return current.number
     stack = with_completion(tx, stack)
     stack = replace(stack, spec=new_spec, update=None, last_deploy=None, revision=number)
-    tx.update(stack)
     add_revision(tx, stack, note=NOTE, is_from_docker_api=True)
     return number
 

@@ -16,11 +16,11 @@ from skep.domain.hostpaths import find_path_uses
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.partial_deploy import merge_services
 from skep.domain.project import contains, display
-from skep.domain.revisions import is_same_definition
+from skep.domain.revisions import is_same_definition, without_digests
 from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, with_digest_of
+from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.errors import CallError, Code, Rejected, relabel_field
 from skep.explain.stacks import no_rollback_target, rollback_command
 from skep.manager.database.rpc.errors import failed_precondition
@@ -105,8 +105,8 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
             # The specs are already pinned, but an image may have been deleted.
             with_digest(tx, restored, f"spec.services[{index}]")
     else:
-        target = _without_digests(spec)
-        rows = [row for row in revisions_of(tx, stack) if _without_digests(row.spec) == target]
+        target = without_digests(spec)
+        rows = [row for row in revisions_of(tx, stack) if without_digests(row.spec) == target]
         rows.sort(key=lambda row: (row.number != request.rollback_to, row.spec != spec))
         unchecked = [row.spec for row in rows if not row.is_checked]
         if rows:
@@ -165,12 +165,6 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
         undone=restoration.releases,
         kept=restoration.kept,
     )
-
-
-def _without_digests(stack: StackSpec) -> StackSpec:
-    """Clear image digests. The manager overwrites them, so they cannot identify a revision."""
-    services = (with_digest_of(spec, RunSpec()) for spec in stack.services)
-    return replace(stack, services=tuple(services))
 
 
 def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) -> None:

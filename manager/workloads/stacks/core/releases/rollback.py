@@ -314,7 +314,6 @@ class _Rollback:
         deploy, base = stack.last_deploy, restoration.base
         if deploy is not None and (deploy.release_id == failed.id or not deploy.is_partial):
             stack = replace(stack, last_deploy=replace(deploy, rollback_message=message))
-        tx.update(stack)
         outcome = RevisionOutcome.PARTIALLY_ROLLED_BACK if partial else RevisionOutcome.ROLLED_BACK
         record_ending(tx, failed, outcome)
         add_revision(

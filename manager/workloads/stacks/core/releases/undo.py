@@ -15,7 +15,7 @@ from skep.domain.checks.service import check_stack
 from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import is_same_version, step_jobs
-from skep.domain.revisions import by_name, is_same_definition
+from skep.domain.revisions import by_name, list_differences
 from skep.domain.rows.objects import Revision, Service, Volume
 from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -158,7 +158,7 @@ def restore(
     first = min(release.predecessor or stack.revision for release in releases)
     base = next((row for row in history if row.number <= first), history[-1])
     good = (row for row in history if row.outcome is None and row.abandoned_at_ns is None)
-    base = next((row for row in (base, *good) if not _list_differences(row.spec, spec)), base)
+    base = next((row for row in (base, *good) if not list_differences(row.spec, spec)), base)
     own = {*changes, *(s.name for item in retained for s in (item, *step_jobs(item)))}
     edges = (edge for edge in stack.spec.dependencies if edge.service not in reverted)
     conflicts = chain(
@@ -173,7 +173,7 @@ def restore(
         releases=tuple(releases),
         spec=spec,
         base=base,
-        kept=tuple(sorted(_list_differences(base.spec, spec) - own)),
+        kept=tuple(sorted(list_differences(base.spec, spec) - own)),
         is_checked=history[0].is_checked and base.is_checked,
         conflict=next(conflicts, "") or _find_invalidity(spec),
     )
@@ -228,14 +228,6 @@ def _combine(
         ),
         omitted=tuple(name for name in main.omitted if name not in services),
     )
-
-
-def _list_differences(first: StackSpec, second: StackSpec) -> set[str]:
-    """Return the services that only one stack has, or that the two define differently."""
-    ours, theirs = by_name(first.services), by_name(second.services)
-    common = ours.keys() & theirs.keys()
-    changed = {name for name in common if not is_same_definition(ours[name], theirs[name])}
-    return changed | (ours.keys() ^ theirs.keys())
 
 
 def _changes_anything(view: View, stack: Stack, spec: StackSpec, undone: Sequence[Release]) -> bool:
