@@ -89,11 +89,8 @@ def find_new_problem(stack: Stack, before: Specs, after: Specs) -> GroupProblem 
     return next((problem for problem in problems if problem not in known), None)
 
 
-def find_restore_problem(view: View, spec: ServiceSpec) -> str:
+def find_restore_problem(view: View, stack: Stack, spec: ServiceSpec) -> str:
     """Return why a service's group does not allow one of its earlier specs, or "" if it does."""
-    service = view.named(Service, spec.name)
-    if service is None or (stack := view.get(Stack, service.stack_id or "")) is None:
-        return ""
     specs = list_final_specs(view, stack)
     problem = find_new_problem(stack, specs, specs | {spec.name: spec})
     return "" if problem is None else problem.message

@@ -216,12 +216,13 @@ def latest_revision(view: View, service_id: str, task_revision: int) -> Revision
 
     A revision without a task revision uses its own number.
     """
-    rows = [
-        row
-        for row in view.revisions_of(service_id)
-        if (row.task_revision or row.number) == task_revision
-    ]
-    return max(rows, key=lambda row: row.number, default=None)
+    rows = list_revisions(view, service_id)
+    return next((row for row in rows if (row.task_revision or row.number) == task_revision), None)
+
+
+def list_revisions(view: View, service_id: str) -> list[Revision]:
+    """Return the stored revisions of a service, latest first."""
+    return sorted(view.revisions_of(service_id), key=lambda row: -row.number)
 
 
 def roll_back(  # noqa: PLR0913 - independent options
@@ -447,7 +448,7 @@ def _task_revision(tx: Transaction, service: Service, spec: ServiceSpec, number:
     task_identity = release_identity(spec)
     if task_identity == release_identity(service.spec):
         return service.task_revision
-    for row in sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True):
+    for row in list_revisions(tx, service.id):
         is_stored = tx.get(Revision, revision_id(service.id, row.task_revision)) is not None
         if is_stored and release_identity(row.spec) == task_identity:
             return row.task_revision
@@ -552,7 +553,7 @@ def _prepare_next(tx: Transaction, old: Service, new: Service, *, is_rollback: b
 
 def _find_spec_author(tx: Transaction, service: Service, principal: Principal) -> Principal:
     """Return the `Revision.spec_author` of a service's new spec, whose tasks have `principal`."""
-    for row in sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True):
+    for row in list_revisions(tx, service.id):
         if is_same_definition(row.spec, service.spec):
             return row.spec_author
     stack = tx.get(Stack, service.stack_id or "")
@@ -570,8 +571,7 @@ def derive_principal(tx: Transaction, service: Service | None, spec: ServiceSpec
     result. An admin takes over a deployer's service only by changing its mounts, since other
     changes do not imply that the mounts were reviewed.
     """
-    rows = () if service is None else tx.revisions_of(service.id)
-    earlier = sorted(rows, key=lambda row: row.number, reverse=True)
+    earlier = [] if service is None else list_revisions(tx, service.id)
     for row in earlier:
         if same_tasks(row.spec, spec):
             return row.principal

@@ -22,6 +22,7 @@ from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.revisions import list_revisions
 from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.member_data import separates_from_data
 
@@ -86,7 +87,7 @@ def last_started(view: View, service: Service) -> Revision | None:
 
     Return None if there is no such version.
     """
-    revisions = _latest_first(view, service)
+    revisions = list_revisions(view, service.id)
     tasks = tuple(view.tasks_of_service(service.id))
     number = max(service.started_revision, _latest_started_revision(revisions, tasks, tasks))
     started = next((row for row in revisions if row.number == number), None)
@@ -100,7 +101,7 @@ def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) ->
     if not deleted or service.is_removing:
         return service
     tasks = tuple(tx.tasks_of_service(service.id))
-    number = _latest_started_revision(_latest_first(tx, service), deleted, tasks)
+    number = _latest_started_revision(list_revisions(tx, service.id), deleted, tasks)
     if number <= service.started_revision:
         return service
     service = replace(service, started_revision=number)
@@ -144,10 +145,6 @@ def _latest_started_revision(
         ):
             return row.number
     return 0
-
-
-def _latest_first(view: View, service: Service) -> list[Revision]:
-    return sorted(view.revisions_of(service.id), key=lambda row: row.number, reverse=True)
 
 
 def _task_revision(row: Revision) -> int:

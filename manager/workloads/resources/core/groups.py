@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container
 
 from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems
@@ -225,21 +225,14 @@ def pair_counts(
             kept |= dict.fromkeys(spec.name for spec in members if spec is not lead)
         elif explicit:
             count = min(spec.replicas for spec in explicit)
-            if not is_rollback:
-                _check_counts(stack, members, explicit)
+            first = explicit[0].replicas
+            declared = [s if s in explicit else replace(s, replicas=first) for s in members]
+            for problem in () if is_rollback else find_count_problems(declared):
+                index = list(specs).index(problem.service)
+                raise invalid_field(f"spec.services[{index}].{problem.field}", problem.message)
             if any(spec.replicas != count for spec in members if spec.name in kept):
                 kept = {name: None for name in kept if name not in group.owners}
         else:
             count = running.replicas
         specs |= {spec.name: replace(spec, replicas=count) for spec in members}
     return replace(stack, services=tuple(specs.values()), preserve_replicas=tuple(kept))
-
-
-def _check_counts(
-    stack: StackSpec, members: Sequence[ServiceSpec], explicit: Sequence[ServiceSpec]
-) -> None:
-    count = explicit[0].replicas
-    paired = [spec if spec in explicit else replace(spec, replicas=count) for spec in members]
-    for problem in find_count_problems(paired):
-        index = [spec.name for spec in stack.services].index(problem.service)
-        raise invalid_field(f"spec.services[{index}].{problem.field}", problem.message)

@@ -70,8 +70,8 @@ class DependencyChecker:
         rows = [row for row in view.all(Service) if row.handover and row.stack_id == stack.id]
         self._successors = {new.name for row in rows for new in row.list_successors()}
         self._predecessors = rows
-        # A deploy must not complete without a service that replaces another.
-        self._optional = optional_dependencies(stack.spec.dependencies) - self._successors
+        self.optional = optional_dependencies(stack.spec.dependencies) - self._successors
+        """The services that are optional for all of their dependents, and replace no other."""
         self._dependencies: dict[str, list[Dependency]] = defaultdict(list)
         self._awaited: set[str] = set()
         self._changes = {change.name: change for change in update.services}
@@ -155,7 +155,7 @@ class DependencyChecker:
         change, status = self._changes.get(name), self.service(name)
         if status is None or status.service.is_removing or change is None:
             return status is not None and self._is_healthy(status)
-        has_failed = not self.is_rollback and bool(self._failure_reason(change, status))
+        has_failed = not self.is_rollback and bool(self.failure_reason(change))
         return self.is_done(change) and self._is_healthy(status) and not has_failed
 
     def is_done(self, change: ServiceChange) -> bool:
@@ -169,8 +169,8 @@ class DependencyChecker:
             return True  # A rollback has restored it without a run.
         if self._is_healthy(status):
             return self._stable_at(change, status) <= self._now_ns
-        may_fail = change.is_retained or self.is_optional(change.name)
-        return may_fail and bool(self._failure_reason(change, status))
+        may_fail = change.is_retained or change.name in self.optional
+        return may_fail and bool(self.failure_reason(change))
 
     def is_released(self, change: ServiceChange) -> bool:
         """Return whether a change is done or promoted, or was done before the service went down."""
@@ -197,11 +197,6 @@ class DependencyChecker:
                 return ()
         return tuple(names)
 
-    def retained_failure(self, change: ServiceChange) -> Text:
-        """Return the failure reason of a service that was excluded from a rollback, or ""."""
-        view = self.service(change.name)
-        return self._failure_reason(change, view) if change.is_retained and view else ""
-
     def _stable_at(self, change: ServiceChange, status: ServiceView) -> int:
         """Return the time at which a new service has been up long enough to count as healthy.
 
@@ -220,19 +215,20 @@ class DependencyChecker:
         """
         for change in self._update.services:
             status = self.service(change.name)
-            if change.is_waiting or self.is_optional(change.name):
+            if change.is_waiting or change.name in self.optional:
                 continue
             if change.name in self._successors and (status is None or status.service.is_removing):
                 return change.name, "it was removed"
-            if status and (reason := self._failure_reason(change, status)):
+            if reason := self.failure_reason(change):
                 return change.name, reason
         waiting = (change for change in self._update.services if change.is_waiting)
         return next(filter(None, map(self._failed_dependency, waiting)), None)
 
-    def _failure_reason(self, change: ServiceChange, status: ServiceView) -> Text:
-        update = status.service.update
-        if self._is_outage_tolerated(status):
+    def failure_reason(self, change: ServiceChange) -> Text:
+        """Return why a change that has been applied has failed, or ""."""
+        if (status := self.service(change.name)) is None or self._is_outage_tolerated(status):
             return ""
+        update = status.service.update
         if self._is_healthy(status):
             if not self.is_rollback and leaves_gap(self._view, status.service, self._predecessors):
                 return _problems(status) or "it cannot run where the service that it replaces does"
@@ -333,10 +329,6 @@ class DependencyChecker:
         tasks = unready_tasks(self._view.tasks_of_service(status.service.id))
         return [task for task in tasks if task.slot not in skipped]
 
-    def is_optional(self, name: str) -> bool:
-        """Return whether a service has dependents and is optional for all of them."""
-        return name in self._optional
-
     def next_deadline_at_ns(self, changes: Sequence[ServiceChange]) -> int | None:
         """Return the earliest upcoming deadline of these changes, if any."""
         deadlines, own = [], {change.name: change for change in changes}
@@ -419,7 +411,7 @@ class DependencyChecker:
             return False  # The waiting service wakes it.
         is_healthy = self._is_healthy(status)
         if is_changed and status.service.update is not None:
-            is_required = not self.is_optional(status.service.name)
+            is_required = status.service.name not in self.optional
             return is_healthy or (is_required and self._overlap.may_follow(status))
         if is_healthy:
             return True  # Possibly with zero replicas.

@@ -102,7 +102,7 @@ def handle_failure(tx: Transaction, service: Service) -> Service:
     is_due = is_abort or (status.policy.failure_action is FailureAction.ROLLBACK and not is_kept)
     is_optional = False
     if stack and not stack.is_removing and release and release.status.state is UpdateState.UPDATING:
-        is_optional = DependencyChecker(tx, stack, release.status, tx.now_ns).is_optional(name)
+        is_optional = name in DependencyChecker(tx, stack, release.status, tx.now_ns).optional
         if not is_optional:
             is_due |= rollback.is_due(tx, release, name)
             _fail_release(tx, release, name, status.reason)
@@ -279,7 +279,7 @@ def _continue_rollback(
     """Advance an automatic rollback. It pauses only after it has done everything that it can."""
     status, changes, stuck = release.status, [], dict[str, Text]()
     for change in status.services:
-        if reason := checker.retained_failure(change):
+        if change.is_retained and (reason := checker.failure_reason(change)):
             status = rollback.with_retained_failure(tx, status, change.name, reason)
             status = replace(status, message=describe_rollback(status))
             record_partial(tx, release, status.partial)

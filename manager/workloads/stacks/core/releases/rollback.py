@@ -34,12 +34,7 @@ from skep.manager.orchestration.orchestrator.core.downgrades import (
     protected_revision,
 )
 from skep.manager.orchestration.orchestrator.core.slots import is_running
-from skep.manager.orchestration.services import failed_images, revisions, shipments
-from skep.manager.orchestration.services.group_rules import (
-    find_restore_problem,
-    pair_restored_counts,
-)
-from skep.manager.orchestration.services.revisions import next_stack_number
+from skep.manager.orchestration.services import failed_images, group_rules, revisions, shipments
 from skep.manager.orchestration.services.scaling import scale, with_count_of
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
 from skep.manager.workloads.resources.core.checks import mark_removed
@@ -187,7 +182,8 @@ class _Rollback:
             is_giving = has_heir or (row.handover and not row.handover.retained.is_empty)
             if is_giving or is_awaited(tx, row):
                 return f"the handover of {row.name} has not finished"
-            if rival := undo.find_rival(tx, row, self._targets[row.name].spec):
+            change = SpecChange(name=row.name, before=self._targets[row.name].spec, after=row.spec)
+            if rival := undo.find_rival(tx, self._stack, (change,)):
                 return rival
         specs = (*(row.spec for row in self._targets.values()), *self._list_recreated())
         if problem := _find_downgrade(tx, self._stack, specs, self._failed.predecessor + 1):
@@ -200,7 +196,7 @@ class _Rollback:
 
     def _start(self, failed: Release) -> None:
         tx, restoration = self._tx, self._restoration
-        number = next_stack_number(tx, self._stack)
+        number = revisions.next_stack_number(tx, self._stack)
         status = replace(
             failed.status,
             state=UpdateState.ROLLBACK_STARTED,
@@ -296,7 +292,7 @@ class _Rollback:
                 change = ServiceChange(name=name, before=target.number, is_retained=is_retained)
                 yield replace(change, is_waiting=False, since_ns=tx.now_ns, revision=number)
         for name in targets:
-            pair_restored_counts(tx, name)
+            group_rules.pair_restored_counts(tx, name)
         for spec in self._list_recreated():
             yield ServiceChange(name=spec.name, revision=number, message="being restored")
 
@@ -361,9 +357,11 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
     elif target.task_revision == service.task_revision:
         problem = "the new version has started with writable storage"
     else:
-        problem = revisions.find_conflict(tx, target.spec) or find_restore_problem(tx, target.spec)
-        problem = problem or undo.find_rival(tx, service, target.spec)
+        problem = revisions.find_conflict(tx, target.spec)
         if stack := tx.get(Stack, service.stack_id or ""):
+            change = SpecChange(name=service.name, before=target.spec, after=service.spec)
+            problem = problem or group_rules.find_restore_problem(tx, stack, target.spec)
+            problem = problem or undo.find_rival(tx, stack, (change,))
             problem = problem or _find_downgrade(tx, stack, (target.spec,), target.number)
         problem = problem or find_rollback_denial(tx, service, target)
     if target is None or problem:
@@ -381,7 +379,7 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
     is_abort = service.canary is not None and service.canary.phase.keeps_stable
     prefix = "update rolled back: " if is_abort else "update rolled back due to "
     _restore(tx, service, target, prefix + status.reason)
-    pair_restored_counts(tx, service.name)
+    group_rules.pair_restored_counts(tx, service.name)
     if target.number == status.base_revision:
         records.forget(tx, service, target.number)
 

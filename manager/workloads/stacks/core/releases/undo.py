@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
-from itertools import chain, groupby
+from itertools import groupby
 
 from skep.domain.base import replace
 from skep.domain.checks.groups import find_count_problems
@@ -16,7 +16,7 @@ from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import is_same_version, step_jobs
 from skep.domain.revisions import by_name, list_differences
-from skep.domain.rows.objects import Revision, Service, Volume
+from skep.domain.rows.objects import Revision, Volume
 from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import RevisionOutcome
@@ -161,21 +161,15 @@ def restore(
     base = next((row for row in (base, *good) if not list_differences(row.spec, spec)), base)
     own = {*changes, *(s.name for item in retained for s in (item, *step_jobs(item)))}
     edges = (edge for edge in stack.spec.dependencies if edge.service not in reverted)
-    conflicts = chain(
-        (
-            f"{edge.service} depends on {edge.on}"
-            for edge in (edges if origin else ())
-            if edge.on in changes and edge.on not in services
-        ),
-        _list_rivals(view, stack, changes, history),
-    )
+    broken = (edge for edge in edges if origin and edge.on in changes and edge.on not in services)
+    conflict = next((f"{edge.service} depends on {edge.on}" for edge in broken), "")
     return Restoration(
         releases=tuple(releases),
         spec=spec,
         base=base,
         kept=tuple(sorted(list_differences(base.spec, spec) - own)),
         is_checked=history[0].is_checked and base.is_checked,
-        conflict=next(conflicts, "") or _find_invalidity(spec),
+        conflict=conflict or find_rival(view, stack, changes.values()) or _find_invalidity(spec),
     )
 
 
@@ -249,23 +243,14 @@ def _changes_anything(view: View, stack: Stack, spec: StackSpec, undone: Sequenc
     return any(restored != describe(stack.spec, specs) for specs in (stack.spec.services, running))
 
 
-def find_rival(view: View, service: Service, restored: ServiceSpec) -> str:
-    """Describe what another service of its stack has taken from an earlier spec, or return ""."""
-    if (stack := view.get(Stack, service.stack_id or "")) is None:
-        return ""
-    changes = {service.name: SpecChange(name=service.name, before=restored, after=service.spec)}
-    return next(_list_rivals(view, stack, changes, revisions_of(view, stack)), "")
-
-
-def _list_rivals(
-    view: View, stack: Stack, changes: Mapping[str, SpecChange], history: Sequence[StackRevision]
-) -> Iterator[str]:
-    """Describe the storage and traffic of restored services that other services have taken."""
+def find_rival(view: View, stack: Stack, undone: Iterable[SpecChange]) -> str:
+    """Describe storage or traffic of a restored service that another has taken, or return ""."""
+    changes = {change.name: change for change in undone}
     specs = (*stack.spec.services, *(row.spec for row in records.list_services(view, stack.id)))
     others = list(dict.fromkeys(spec for spec in specs if spec.name not in changes))
     # The specs before a release that has replaced others may never have run together.
     others += (change.before for change in changes.values() if change.before)
-    deployed = [by_name(row.spec.services) for row in history]
+    deployed = [by_name(row.spec.services) for row in revisions_of(view, stack)]
 
     def list_shared(first: ServiceSpec | None, second: ServiceSpec | None) -> Iterator[str]:
         if first and second and not (first.mode.is_job or second.mode.is_job):
@@ -281,7 +266,8 @@ def _list_rivals(
                 # Services that a deploy has declared side by side share it on purpose.
                 intended = (list_shared(row.get(name), row.get(other.name)) for row in deployed)
                 if resource in released and not any(resource in shared for shared in intended):
-                    yield f"{other.name} has taken over the {resource} of {name}"
+                    return f"{other.name} has taken over the {resource} of {name}"
+    return ""
 
 
 def _list_released(change: SpecChange) -> Iterator[str]:
