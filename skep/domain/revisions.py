@@ -57,13 +57,11 @@ def resolve_revision(
 
     A stack revision that did not change the service stands for the revision that it left in place.
     """
-    rows = sorted(revisions, key=lambda row: -row.number)
     specs = [spec for row in stack_revisions if row.number == number for spec in row.spec.services]
-    for row in rows:
-        if row.number == number:
+    for row in sorted((r for r in revisions if r.number <= number), key=lambda row: -row.number):
+        if row.number == number or any(is_same_definition(row.spec, spec) for spec in specs):
             return row
-    earlier = (row for row in rows if row.number < number)
-    return next((r for r in earlier if any(is_same_definition(r.spec, s) for s in specs)), None)
+    return None
 
 
 def by_name(specs: Iterable[ServiceSpec]) -> dict[str, ServiceSpec]:

@@ -181,17 +181,13 @@ def _find_warnings(stack: Stack, services: Sequence[ServiceView]) -> Iterable[St
         return
     optional_names = optional_dependencies(stack.spec.dependencies)
     listed_names = {spec.name for spec in stack.spec.services}
-    for view in services:
+    for view in (v for v in services if service_verdict(stack, v) is not StackVerdict.SUCCEEDED):
         name = view.service.name
-        if service_verdict(stack, view) is StackVerdict.SUCCEEDED:
-            code = None
-        elif name in optional_names and _is_failing(view):
-            code = StackWarningCode.OPTIONAL_FAILED
+        if name in optional_names and _is_failing(view):
+            yield StackWarning(code=StackWarningCode.OPTIONAL_FAILED, service=name)
         elif update is not None and name not in listed_names and _is_failing(view):
-            code = StackWarningCode.ORPHAN_FAILED
-        else:
-            code = _find_tolerated_problem(view, is_complete=update is not None)
-        if code is not None:
+            yield StackWarning(code=StackWarningCode.ORPHAN_FAILED, service=name)
+        elif code := _find_tolerated_problem(view, is_complete=update is not None):
             yield StackWarning(code=code, service=name)
 
 

@@ -11,6 +11,7 @@ result.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import chain
 
 from skep.domain.base import Struct, replace
 from skep.domain.confidential import REDACTED
@@ -61,16 +62,15 @@ def find_obstacle(
     """
     old = (spec,) if running is None else tuple(running)
     tasks = tuple(tasks)
-    reasons = (
+    obstacles = chain(
         _storage_obstacles(spec, tasks),
         _exclusive_resource_obstacles(spec),
         _written_file_obstacles(spec, tasks),
         _health_check_obstacles(spec, tasks),
+        _unknown_write_obstacles(spec, old),
+        _port_obstacles(old, nodes),
     )
-    for obstacles in (*reasons, _unknown_write_obstacles(spec, old), _port_obstacles(old, nodes)):
-        if (first := next(obstacles, None)) is not None:
-            return first
-    return None
+    return next(obstacles, None)
 
 
 def has_state(spec: ServiceSpec, tasks: Iterable[Task]) -> bool:

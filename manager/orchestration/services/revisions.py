@@ -591,10 +591,8 @@ def limit_by_stack_revision(
 ) -> Principal:
     """Limit a principal by the deployer who wrote a service with the same name and mounts."""
     entry = next((entry for entry in revision.principals if entry.service == spec.name), None)
-    if entry is not None and any(
-        old.name == spec.name and old.task.run.mounts == spec.task.run.mounts
-        for old in revision.spec.services
-    ):
+    mounts = (old.task.run.mounts for old in revision.spec.services if old.name == spec.name)
+    if entry is not None and spec.task.run.mounts in mounts:
         return principal.limited_by(entry.principal)
     return principal
 
@@ -643,11 +641,10 @@ def _evaluate_ending(old: Service, new: Service, *, is_rollback: bool) -> Revisi
         if canary.phase.is_undecided:
             return RevisionOutcome.NEVER_PROMOTED
         return RevisionOutcome.SUPERSEDED
-    is_finished = update is None or not (update.state.is_active or update.state.is_paused)
-    if has_same_tasks and not is_finished:
+    if update is None or not (update.state.is_active or update.state.is_paused):
+        return RevisionOutcome.ROLLED_BACK if is_rollback else RevisionOutcome.SUPERSEDED
+    if has_same_tasks:
         return None
     if is_rollback:
         return RevisionOutcome.ROLLED_BACK
-    if update is None or is_finished:
-        return RevisionOutcome.SUPERSEDED
     return RevisionOutcome.FAILED if update.state.is_paused else RevisionOutcome.REPLACED

@@ -35,21 +35,14 @@ def awaits_restored_dependency(view: View, service: Service) -> bool:
     owners = () if group is None else group.find_owners(service.name)
     names = (name for name in graph.find_dependencies(service.name) if name not in owners)
     rows = (view.named(Service, name) for name in names)
-    return any(
-        _is_unrestored(view, row) and (row.name in affected or _is_down(view, row))
-        for row in rows
-        if row is not None and row.stack_id == stack.id
-    )
+    own = (row for row in rows if row is not None and row.stack_id == stack.id)
+    return any(_is_awaited(view, row, is_affected=row.name in affected) for row in own)
 
 
-def _is_down(view: View, service: Service) -> bool:
-    return not any(task.status.is_available for task in view.tasks_of_service(service.id))
-
-
-def _is_unrestored(view: View, service: Service) -> bool:
+def _is_awaited(view: View, service: Service, *, is_affected: bool) -> bool:
     if service.update is None or service.update.state is not UpdateState.ROLLBACK_STARTED:
         return False
-    return not (service.is_stopped or service.is_removing) and not any(
-        task.revision == service.task_revision and task.is_wanted and task.status.is_available
-        for task in view.tasks_of_service(service.id)
-    )
+    tasks = [task for task in view.tasks_of_service(service.id) if task.status.is_available]
+    if is_affected:
+        tasks = [t for t in tasks if t.revision == service.task_revision and t.is_wanted]
+    return not (tasks or service.is_stopped or service.is_removing)

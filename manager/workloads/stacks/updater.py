@@ -31,12 +31,8 @@ class StackUpdater(Reconciler):
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the IDs of the stacks that are being updated, watched or removed."""
-        stacks = self.store.tables.all(Stack)
-        return tuple(
-            stack.id
-            for stack in stacks
-            if _is_active(self.store.tables, stack) or stack.active_watch
-        )
+        view = self.store.tables
+        return tuple(row.id for row in view.all(Stack) if _is_active(view, row) or row.active_watch)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         """Return the ID of the changed row's stack, if it is being updated, watched or removed."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Mapping
 from contextlib import nullcontext
 from functools import partial
 
@@ -114,7 +114,7 @@ def deploy_stack(
         backup_notes = deploy.check()
         handovers = deploy.plan_handovers()
         storage = plan_storage(tx, deploy.describe_storage(project, survey, is_plan=is_plan))
-        stack = deploy.write_stack()
+        stack = previews.extend_lifetime(tx, deploy.write_stack(), request)
         networks = deploy.write_networks(stack)
         with apply_storage(tx, storage, new_id):
             response = deploy.release(stack)
@@ -197,27 +197,18 @@ class _Deploy:
 
     def write_stack(self) -> Stack:
         """Store the stack, with a new revision if anything changes."""
-        tx, request, old = self._tx, self._request, self._old
+        tx, request, scope, old = self._tx, self._request, self._scope, self._old
+        removed = tuple(name for name in self._removed if name not in self._opening.pruning)
+        if old is not None and request.rollback:
+            _mark_abandoned_images(tx, old, request.spec, scope)
         if old is None:
             stack = Stack(id=StackId(self._new_id()), name=request.spec.name, spec=request.spec)
-            add_revision(tx, stack, is_checked=self._scope.is_checked, request=request)
+        elif removed or scope.undone or self._changes_specs(old):
+            stack = docker_stacks.with_completion(tx, old)
+            stack = replace(stack, spec=request.spec, revision=next_stack_number(tx, old))
         else:
-            stack = self._revise(old)
-            if request.rollback:
-                _mark_abandoned_images(tx, old, request.spec, self._scope)
-        return previews.extend_lifetime(tx, stack, request)
-
-    def _revise(self, old: Stack) -> Stack:
-        tx, request, scope = self._tx, self._request, self._scope
-        removed = tuple(name for name in self._removed if name not in self._opening.pruning)
-        if (
-            _without_kept_counts(tx, old.spec) == _without_kept_counts(tx, request.spec)
-            and not (removed or scope.undone)
-            and not _has_diverged(tx, old, self._written.values(), is_rollback=request.rollback)
-        ):
             return old
-        old, restored = docker_stacks.with_completion(tx, old), scope.restored
-        stack = replace(old, spec=request.spec, revision=next_stack_number(tx, old))
+        restored = scope.restored
         add_revision(
             tx,
             stack,
@@ -229,6 +220,30 @@ class _Deploy:
             undoes=tuple(dict.fromkeys(release.number for release in scope.undone)),
         )
         return stack
+
+    def _changes_specs(self, old: Stack) -> bool:
+        """Return whether the deploy changes the stack's spec, or changes or recreates a service.
+
+        Services that the stack's update has not reached yet do not count, and neither do replica
+        counts that come from the running services.
+        """
+        tx, request = self._tx, self._request
+
+        def without_counts(stack: StackSpec) -> StackSpec:
+            kept = {*stack.preserve_replicas, *(s.name for s in stack.services if s.autoscale)}
+            kept = {name for name in kept if tx.named(Service, name)}
+            specs = (replace(s, replicas=0) if s.name in kept else s for s in stack.services)
+            return replace(stack, services=tuple(specs))
+
+        def is_applied(spec: ServiceSpec) -> bool:
+            if row := tx.named(Service, spec.name):
+                return is_same_release(row.spec, spec)
+            return request.rollback and spec.runs_on_deploy
+
+        waiting = {c.name for c in old.update.services if c.is_pending} if old.update else ()
+        due = (spec for spec in self._written.values() if spec.name not in waiting)
+        is_same = without_counts(old.spec) == without_counts(request.spec)
+        return not (is_same and all(map(is_applied, due)))
 
     def write_networks(self, stack: Stack) -> tuple[str, ...]:
         """Store the stack's networks, and return the names of the new ones."""
@@ -380,31 +395,3 @@ def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
         elif is_scaled and spec.name not in kept:
             kept.append(spec.name)
     return replace(restored, preserve_replicas=tuple(kept))
-
-
-def _without_kept_counts(tx: Transaction, stack: StackSpec) -> StackSpec:
-    """Clear the replica counts that come from the running services, and not from the stack file."""
-    kept = set(stack.preserve_replicas)
-    services = (
-        replace(s, replicas=0)
-        if (s.autoscale or s.name in kept) and tx.named(Service, s.name)
-        else s
-        for s in stack.services
-    )
-    return replace(stack, services=tuple(services))
-
-
-def _has_diverged(
-    tx: Transaction, stack: Stack, specs: Iterable[ServiceSpec], *, is_rollback: bool
-) -> bool:
-    """Return whether deploying a stack's current spec again would change or recreate a service.
-
-    Services that the stack's update has not reached yet do not count.
-    """
-    changes = () if stack.update is None else stack.update.services
-    waiting = {change.name for change in changes if change.is_pending}
-    services = ((spec, tx.named(Service, spec.name)) for spec in specs if spec.name not in waiting)
-    return any(
-        not (is_same_release(row.spec, spec) if row else is_rollback and spec.runs_on_deploy)
-        for spec, row in services
-    )

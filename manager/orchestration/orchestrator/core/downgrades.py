@@ -22,7 +22,7 @@ from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.storage import has_writable_storage
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.revisions import list_revisions
+from skep.manager.orchestration.services.revisions import latest_revision, list_revisions
 from skep.manager.orchestration.stops import stop_task
 from skep.manager.orchestration.volumes.member_data import separates_from_data
 
@@ -87,25 +87,18 @@ def last_started(view: View, service: Service) -> Revision | None:
 
     Return None if there is no such version.
     """
-    revisions = list_revisions(view, service.id)
-    tasks = tuple(view.tasks_of_service(service.id))
-    number = max(service.started_revision, _latest_started_revision(revisions, tasks, tasks))
-    started = next((row for row in revisions if row.number == number), None)
-    if started is None:
-        return None
-    return next(row for row in revisions if _task_revision(row) == _task_revision(started))
+    number = _find_started(view, service, tuple(view.tasks_of_service(service.id)))
+    started = view.get(Revision, revision_id(service.id, number))
+    return None if started is None else latest_revision(view, service.id, _task_revision(started))
 
 
 def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) -> Service:
     """Save the latest started revision in the service's row before its tasks are deleted."""
     if not deleted or service.is_removing:
         return service
-    tasks = tuple(tx.tasks_of_service(service.id))
-    number = _latest_started_revision(list_revisions(tx, service.id), deleted, tasks)
-    if number <= service.started_revision:
-        return service
-    service = replace(service, started_revision=number)
-    tx.update(service)
+    if (number := _find_started(tx, service, deleted)) > service.started_revision:
+        service = replace(service, started_revision=number)
+        tx.update(service)
     return service
 
 
@@ -123,28 +116,19 @@ def cancel_unstarted(tx: Transaction, service: Service) -> None:
             stop_task(tx, task, "rolled back before it started")
 
 
-def _latest_started_revision(
-    revisions: Sequence[Revision], tasks: Sequence[Task], all_tasks: Sequence[Task]
-) -> int:
-    """Return the latest revision with writable storage that any of `tasks` may have run, or 0.
-
-    `all_tasks` are all tasks of the service. They reveal the volumes that an image declares.
-    """
+def _find_started(view: View, service: Service, tasks: Sequence[Task]) -> int:
+    """Return the latest revision with writable storage that has run, or that `tasks` may have."""
     # Keep this cheap: the reaper also calls it for stateless services with thousands of tasks.
-    with_volumes = [task for task in all_tasks if task.volumes]
-    for row in revisions:
+    with_volumes = [task for task in view.tasks_of_service(service.id) if task.volumes]
+    for row in list_revisions(view, service.id):
+        own = (t for t in tasks if t.revision == _task_revision(row) and may_have_started(t))
         # Task revisions are reused, so a task that exited before this revision doesn't count.
         if has_writable_storage(row.spec, with_volumes) and any(
-            task.revision == _task_revision(row)
-            and may_have_started(task)
-            and (
-                not task.is_terminal
-                or (task.finished_at_ns or task.updated_at_ns) >= row.created_at_ns
-            )
-            for task in tasks
+            not task.is_terminal or (task.finished_at_ns or task.updated_at_ns) >= row.created_at_ns
+            for task in own
         ):
-            return row.number
-    return 0
+            return max(row.number, service.started_revision)
+    return service.started_revision
 
 
 def _task_revision(row: Revision) -> int:

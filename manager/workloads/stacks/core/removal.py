@@ -7,7 +7,7 @@ from collections.abc import Collection, Container, Iterable, Sequence
 from skep.domain.base import replace
 from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release, ReleaseKind, list_active
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import as_paused
@@ -94,12 +94,8 @@ def find_needed(view: View, stack: Stack, users: Iterable[Service]) -> set[str]:
 def _has_live_tasks(view: View, service: Service) -> bool:
     """Return whether a service has non-terminal tasks, ignoring tasks on lost nodes."""
     tasks = view.tasks_of_service(service.id, include_extra=True)
-    return any(not task.is_terminal and _is_reachable(view, task) for task in tasks)
-
-
-def _is_reachable(view: View, task: Task) -> bool:
-    node = None if task.node_id is None else view.get(Node, task.node_id)
-    return node is not None and node.state is not NodeState.DOWN
+    nodes = (view.get(Node, task.node_id or "") for task in tasks if not task.is_terminal)
+    return any(node is not None and node.state is not NodeState.DOWN for node in nodes)
 
 
 def take_down(tx: Transaction, stack: Stack, services: Sequence[Service], *, is_all: bool) -> None:

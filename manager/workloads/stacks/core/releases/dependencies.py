@@ -8,12 +8,12 @@ is met, the service keeps running unchanged.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from functools import cached_property
 from graphlib import TopologicalSorter
 
 from skep.domain.base import SECOND_NS
-from skep.domain.groups import find_groups, owners_of
+from skep.domain.groups import find_groups, owner_of
 from skep.domain.messages.control import ServiceView
 from skep.domain.options.constraints import are_met
 from skep.domain.revisions import by_name
@@ -730,15 +730,13 @@ class GroupOrder:
         return DependencyGraph((*self._stack.dependencies, *edges))
 
 
-def list_displaced(view: View, service: Service, pruned: Iterable[str]) -> list[Service]:
+def list_displaced(view: View, service: Service, pruned: Collection[str]) -> list[Service]:
     """Return the pruned dependents that must stop once another member of their group changes.
 
     They would follow their owner into its new namespaces, and keep the ports that the group's new
     version listens on. A handover decides for itself when its predecessor stops.
     """
-    names = set(pruned)
-    partners = list_partners(view, service) if names else []
-    leaving = [row for row in partners if row.name in names and not row.list_successors()]
-    needed = {owner for row in partners if row.name not in names for owner in owners_of(row.spec)}
-    needed.update(owners_of(service.spec))
-    return [row for row in leaving if owners_of(row.spec) and row.name not in needed]
+    partners = list_partners(view, service)
+    leaving = [row for row in partners if row.name in pruned and not row.list_successors()]
+    needed = {owner_of(row.spec) for row in (service, *partners) if row.name not in pruned}
+    return [row for row in leaving if owner_of(row.spec) and row.name not in needed]

@@ -93,7 +93,7 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
     if request.partial:
         selected = frozenset(service.name for service in request.spec.services)
         is_checked = stack is None or any(row.is_checked for row in revisions_of(tx, stack)[:1])
-        return DeployScope(_whole_spec(tx, request), is_checked, selected)
+        return DeployScope(_whole_spec(tx, stack, request), is_checked, selected)
     if stack is None and (request.undo_from or request.rollback_token):
         raise CallError(Code.NOT_FOUND, f"stack {request.spec.name!r} not found")
     if stack is None or not request.rollback:
@@ -187,14 +187,13 @@ def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) ->
             permissions.check_service(tx, deployer, None, new)
 
 
-def _whole_spec(view: View, request: DeployStackRequest) -> StackSpec:
+def _whole_spec(view: View, stack: Stack | None, request: DeployStackRequest) -> StackSpec:
     """Return the spec that the stack will have after a partial deploy.
 
     Raises:
         CallError: The deploy would affect other services.
     """
     part = request.spec
-    stack = view.named(Stack, part.name)
     is_preview = request.preview is not None or (stack is not None and stack.preview is not None)
     if request.prune or request.rollback or is_preview:
         raise failed_precondition(

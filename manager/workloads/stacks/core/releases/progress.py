@@ -229,24 +229,23 @@ def _continue_update(
     if failure := checker.failure() or next(withdrawn, None):
         rollback.fail(tx, release, *failure)
         return None
-    status, changes, applied = release.status, list[ServiceChange](), 0
-    for change in status.services:
-        if change.is_waiting and applied < RELEASES_LIMIT:
-            current = tx.named(Service, change.name)
-            reason = checker.wait_reason(change, None if current is None else current.spec)
-            change = replace(change, message=reason)
-            if not reason:
-                if problem := apply_change(tx, stack, release, change, new_id):
-                    services = (*changes, *status.services[len(changes) :])
-                    release = records.with_status(release, services=services)
-                    rollback.fail(tx, release, change.name, problem)
-                    return None
-                if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
-                    revisions.ignore_budget(tx, row)
-                change = replace(change, is_waiting=False, since_ns=tx.now_ns)
-                checker.invalidate(change.name)
-                applied += 1
-        changes.append(change)
+    status, changes, applied = release.status, list(release.status.services), 0
+    for index, change in enumerate(status.services):
+        if not change.is_waiting or applied == RELEASES_LIMIT:
+            continue
+        current = tx.named(Service, change.name)
+        if reason := checker.wait_reason(change, None if current is None else current.spec):
+            changes[index] = replace(change, message=reason)
+        elif problem := apply_change(tx, stack, release, change, new_id):
+            release = records.with_status(release, services=tuple(changes))
+            rollback.fail(tx, release, change.name, problem)
+            return None
+        else:
+            if change.ignores_budget and (row := tx.named(Service, change.name)) is not None:
+                revisions.ignore_budget(tx, row)
+            changes[index] = replace(change, is_waiting=False, since_ns=tx.now_ns, message="")
+            checker.invalidate(change.name)
+            applied += 1
     changed = replace(status, services=tuple(changes))
     _retire_displaced(tx, changed)
     if all(map(checker.is_done, changes)):
