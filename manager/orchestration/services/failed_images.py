@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import replace
 from skep.domain.rows.images import Image, image_users
-from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.transaction import Transaction
@@ -23,14 +23,13 @@ def mark_failed(tx: Transaction, stack: str, abandoned: Specs, base: Specs, fail
     _set_failure(tx, stack, image_users(abandoned).keys() - image_users(base).keys(), failure)
 
 
-def mark_paused(tx: Transaction, service: Service) -> None:
-    """Set `Image.failure` on the images that a service's paused update introduced."""
-    stack = tx.get(Stack, service.stack_id) if service.stack_id else None
-    if stack is None or service.update is None:
-        return
-    base = tx.get(Revision, revision_id(service.id, service.update.base_revision))
-    failure = f"the update of service {service.name} failed"
-    mark_failed(tx, stack.name, (service.spec,), () if base is None else (base.spec,), failure)
+def mark_release(tx: Transaction, stack: Stack, release: Release) -> None:
+    """Set `Image.failure` on the images that a failed release has introduced."""
+    names = release.list_names()
+    good = [spec for spec in stack.spec.services if spec.name not in names]
+    good += (change.before for change in release.changes if change.before)
+    new = (change.after for change in release.changes if change.after)
+    mark_failed(tx, stack.name, new, good, f"revision {release.number} failed")
 
 
 def clear_failed(tx: Transaction, stack: str, specs: Specs) -> None:

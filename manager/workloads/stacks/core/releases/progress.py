@@ -112,7 +112,9 @@ def handle_failure(tx: Transaction, service: Service) -> Service:
         rollback.roll_back_alone(tx, current)
         current = find(tx, Service, service.id)
     if _is_paused(current):
-        failed_images.mark_paused(tx, current)
+        for row in releases:
+            if stack and row.kind is ReleaseKind.UPDATE and name in row.list_names():
+                failed_images.mark_release(tx, stack, row)
         return canary.retire(tx, current, status.reason) if is_abort else current
     if release is not None and is_optional:
         records.save(tx, records.without(release, (name,)))

@@ -59,7 +59,9 @@ def fail(tx: Transaction, release: Release, name: str, reason: Text, obstacle: s
     stack, service = records.get_stack(tx, release.stack_id), tx.named(Service, name)
     is_aborted = service is not None and (service.canary or service).is_aborted_by_user
     release = records.with_status(release, failed=name, reason=reason, is_aborted=is_aborted)
-    _record(tx, stack, release)
+    if release.predecessor or release.number != release.status.base_revision:
+        record_failure(tx, stack, failure(release.status), number=release.number)
+    failed_images.mark_release(tx, stack, release)
     if not is_due(tx, release, name):
         _pause(tx, release)
     elif obstacle:
@@ -81,17 +83,6 @@ def is_due(view: View, release: Release, name: str) -> bool:
         # The old tasks are still running, and the new version has not been tried.
         or (action is None and service is not None and lacks_spare_device(service))
     )
-
-
-def _record(tx: Transaction, stack: Stack, release: Release) -> None:
-    """Record the failure in a release's status in the history, and in the images that it added."""
-    if release.predecessor or release.number != release.status.base_revision:
-        record_failure(tx, stack, failure(release.status), number=release.number)
-    names = release.list_names()
-    good = [spec for spec in stack.spec.services if spec.name not in names]
-    good += (change.before for change in release.changes if change.before)
-    new = (change.after for change in release.changes if change.after)
-    failed_images.mark_failed(tx, stack.name, new, good, f"revision {release.number} failed")
 
 
 def _pause(tx: Transaction, release: Release, obstacle: str = "") -> None:
