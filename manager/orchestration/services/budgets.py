@@ -32,10 +32,9 @@ def find_budget(view: View, service: Service) -> DisruptionBudget | None:
     lasts until the end of an update, which may remove it unintentionally, as by scaling down.
     """
     specs = list(_specs_in_effect(view, service))
-    budgets = [budget for spec in specs if (budget := budget_of(spec))]
-    if not budgets and any(spec.task.run.safe_to_stop for spec in specs):
-        return _NO_LIMIT
-    return next((budget for budget in budgets if budget.group), budgets[0] if budgets else None)
+    if budgets := [budget for spec in specs if (budget := budget_of(spec))]:
+        return next((budget for budget in budgets if budget.group), budgets[0])
+    return _NO_LIMIT if any(spec.task.run.safe_to_stop for spec in specs) else None
 
 
 def _specs_in_effect(view: View, service: Service) -> Iterator[ServiceSpec]:

@@ -358,9 +358,9 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest, scope: DeploySc
     This adds config and secret IDs, volume drivers and default fencing. Existing services also keep
     their replica count and force-update counter.
     """
-    spec, services = request.spec, []
-    if request.rollback:
-        spec = _keep_scaled_counts(tx, spec)
+    spec, old, services = request.spec, tx.named(Stack, request.spec.name), []
+    if request.rollback and old is not None:
+        spec = _keep_scaled_counts(tx, old.spec, spec)
     nodes = tx.all(Node)
     for index, service_spec in enumerate(spec.services):
         service = tx.named(Service, service_spec.name)
@@ -372,15 +372,13 @@ def _complete_spec(tx: Transaction, request: DeployStackRequest, scope: DeploySc
         if not request.rollback:
             service_spec = with_default_fencing(service_spec, nodes)
         services.append(service_spec)
-    spec, old = replace(spec, services=tuple(services)), tx.named(Stack, spec.name)
+    spec = replace(spec, services=tuple(services))
     spec = groups.pair_counts(tx, spec, scope.is_written, is_rollback=request.rollback)
     return spec if old is None or request.rollback else with_releases_of(spec, old.spec)
 
 
-def _keep_scaled_counts(tx: Transaction, restored: StackSpec) -> StackSpec:
+def _keep_scaled_counts(tx: Transaction, current: StackSpec, restored: StackSpec) -> StackSpec:
     """Make a rollback keep the replica counts that the stack's current spec did not set."""
-    stack = tx.named(Stack, restored.name)
-    current = StackSpec(name=restored.name) if stack is None else stack.spec
     deployed = {spec.name: spec.replicas for spec in current.services}
     kept = list(restored.preserve_replicas)
     for spec in restored.services:

@@ -247,10 +247,8 @@ def _is_updated_with_owner(membership: Membership) -> bool:
     A rollback does not depend on a revision that is still on trial.
     """
     own = membership.service.update
-    states = {row.update.state for row in membership.upstream if row.update is not None}
-    if own is None or not own.state.is_active:
-        return False
-    return not states.isdisjoint((UpdateState.UPDATING, own.state))
+    states = (UpdateState.UPDATING, own.state) if own and own.state.is_active else ()
+    return any(row.update and row.update.state in states for row in membership.upstream)
 
 
 def _was_started(task: Task) -> bool:

@@ -209,12 +209,9 @@ def pair_counts(
     Raises:
         Rejected: The deploy sets different counts. A rollback uses the lowest instead.
     """
-    groups = find_groups(stack.services)
-    if not groups:
-        return stack
     specs = {spec.name: spec for spec in stack.services}
     kept = dict.fromkeys(stack.preserve_replicas)
-    for group in groups:
+    for group in find_groups(stack.services):
         members = [specs[name] for name in group.members]
         explicit = [spec for spec in members if is_written(spec.name) and spec.name not in kept]
         rows = filter(None, (view.named(Service, name) for name in group.members))

@@ -25,6 +25,7 @@ from skep.domain.rows.stacks import (
 from skep.domain.rows.updates import PartialRollback, RevisionOutcome, UpdateState
 from skep.domain.tasktext import Text, edit_text
 from skep.errors import Rejected
+from skep.explain.text import printable
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -33,6 +34,7 @@ from skep.manager.orchestration.services.revisions import (
     REVISION_HISTORY_LIMIT,
     derive_principal,
     limit_by_stack_revision,
+    list_revisions,
 )
 
 # Maximum length of a message or a failure reason, in characters.
@@ -147,7 +149,7 @@ def check_git_commit(commit: str) -> None:
 
 def _one_line(text: str) -> str:
     """Truncate a text, and replace line breaks and control characters with spaces."""
-    head = "".join(char if char.isprintable() else " " for char in text[: TEXT_LIMIT + 1])
+    head = printable(text[: TEXT_LIMIT + 1])
     return " ".join((head if len(head) <= TEXT_LIMIT else f"{head[: TEXT_LIMIT - 3]}...").split())
 
 
@@ -186,7 +188,7 @@ def list_service_history(view: View, service: Service) -> list[Revision]:
     """Return a service's retained revisions with their outcomes, latest first."""
     history: list[Revision] = []
     ending: RevisionOutcome | None = None  # Of the version, which several revisions can share.
-    for row in sorted(view.revisions_of(service.id), key=lambda row: -row.number):
+    for row in list_revisions(view, service.id):
         outcome: RevisionOutcome | None
         if not history:
             outcome = ending = evaluate_service(service)

@@ -91,16 +91,12 @@ def plan_rollback(
     handovers = {}
     for service in services:
         handover = planner.plan(service)
-        if service.name in pruned:
-            successors = handover.successors
-            if not successors or any(new.is_stop_first for new in successors):
-                continue
-            if storage.must_return_storage(tx, spec, service):
-                continue
-        else:
+        may_serve = handover.successors and not any(n.is_stop_first for n in handover.successors)
+        if service.name not in pruned:
             kept = (new for new in handover.successors if new.is_heir or not new.gains.is_empty)
-            handover = replace(handover, successors=tuple(kept))
-        handovers[service.name] = handover
+            handovers[service.name] = replace(handover, successors=tuple(kept))
+        elif may_serve and not storage.must_return_storage(tx, spec, service):
+            handovers[service.name] = handover
     _write(tx, services, handovers)
     return handovers.keys() & set(pruned)
 

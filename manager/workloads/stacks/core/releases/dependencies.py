@@ -238,11 +238,9 @@ class DependencyChecker:
             return update.reason or update.message if status.service.is_rolled_back else ""
         if status.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED) and update is not None:
             return update.reason or update.message
-        if status.phase is Phase.GAVE_UP:
-            return _problems(status) or "its tasks have exited"
         if change.before is None and self._is_looping(change, status):
             return _problems(status)
-        return self._timeout_reason(change, status)
+        return self._outage_reason(change, status)
 
     def _is_looping(self, change: ServiceChange, status: ServiceView) -> bool:
         """Return whether a new service has been in a restart loop long enough to count as failed.
@@ -270,7 +268,7 @@ class DependencyChecker:
             return ""  # The job's latest run may have failed, but the rollback does not need it.
         if status.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED, Phase.GAVE_UP):
             return _problems(status) or "its rollback is paused"
-        return self._timeout_reason(change, status)
+        return self._outage_reason(change, status)
 
     def _is_healthy(self, status: ServiceView) -> bool:
         """Return whether a service is running as specified, ignoring unschedulable slots."""
@@ -363,9 +361,7 @@ class DependencyChecker:
         status = self._get_status_alone(status)
         if self._is_met(status, condition, is_changed=change is not None):
             return ""
-        has_failed = status.phase in (*_FAILED, Phase.GAVE_UP) or bool(
-            self._timeout_reason(change, status)
-        )
+        has_failed = status.phase in _FAILED or self._outage_reason(change, status)
         return "" if has_failed and not dependency.is_required else message
 
     def _get_status_alone(self, status: ServiceView) -> ServiceView:
@@ -450,14 +446,14 @@ class DependencyChecker:
                 if dependency.on not in expected | self._absent:
                     return dependency.on, "it was removed"
                 continue
-            if status.phase is Phase.GAVE_UP:
-                return dependency.on, _problems(status) or "its tasks have exited"
-            if reason := self._timeout_reason(self._changes.get(dependency.on), status):
+            if reason := self._outage_reason(self._changes.get(dependency.on), status):
                 return dependency.on, reason
         return None
 
-    def _timeout_reason(self, change: ServiceChange | None, status: ServiceView) -> Text:
-        """Return a message if an unhealthy service has missed its deadline, or "" otherwise."""
+    def _outage_reason(self, change: ServiceChange | None, status: ServiceView) -> Text:
+        """Return a message if an unhealthy service has given up or missed its deadline, or ""."""
+        if status.phase is Phase.GAVE_UP:
+            return _problems(status) or "its tasks have exited"
         if any(problem.cause.is_data_lost for problem in status.problems):
             # The release is not at fault. The time limit starts again when the task is placed.
             return ""

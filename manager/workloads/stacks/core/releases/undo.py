@@ -15,7 +15,7 @@ from skep.domain.checks.service import check_stack
 from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import is_same_version, step_jobs
-from skep.domain.revisions import by_name, list_differences
+from skep.domain.revisions import by_name, list_differences, with_services
 from skep.domain.rows.objects import Revision, Volume
 from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision
@@ -203,16 +203,14 @@ def _combine(
     main, other = (old, new) if is_last else (new, old)
     edges = [edge for edge in old.dependencies if edge.service in reverted]
     edges += (edge for edge in new.dependencies if edge.service not in reverted)
-    edges = [edge for edge in edges if edge.service in services and edge.on in services]
     preserved = reverted & {*old.preserve_replicas} | {*new.preserve_replicas} - reverted
     tasks = [spec.task for spec in services.values()]
     networks = {use.network for task in tasks for use in task.networks}
     networks -= {network.name for network in main.networks}
     volumes = {mount.source for task in tasks for mount in task.run.mounts}
     volumes -= set(main.external_volumes)
-    return replace(
+    combined = replace(
         main,
-        services=tuple(services.values()),
         dependencies=tuple(edges),
         preserve_replicas=tuple(name for name in services if name in preserved),
         networks=(*main.networks, *(item for item in other.networks if item.name in networks)),
@@ -222,6 +220,7 @@ def _combine(
         ),
         omitted=tuple(name for name in main.omitted if name not in services),
     )
+    return with_services(combined, services.values())
 
 
 def _changes_anything(view: View, stack: Stack, spec: StackSpec, undone: Sequence[Release]) -> bool:
