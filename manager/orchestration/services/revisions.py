@@ -293,8 +293,8 @@ def find_conflict(tx: Transaction, spec: ServiceSpec, leaving: Iterable[str] = (
 
     The ports of the `leaving` services count as free.
     """
-    conflicts = list_port_conflicts(spec, find_publishers(tx, (spec,), leaving))
-    return next((message for _, message in conflicts), "") or find_missing(tx, spec)
+    conflicts = find_port_conflicts(tx, (spec,), leaving)
+    return next(filter(None, map(conflicts.get, spec.ports)), "") or find_missing(tx, spec)
 
 
 def find_missing(view: View, spec: ServiceSpec) -> str:
@@ -306,18 +306,14 @@ def find_missing(view: View, spec: ServiceSpec) -> str:
     return missing_file(view, spec)
 
 
-Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
-"""Published ports by number and protocol, each with the name of its service."""
-
-
-def find_publishers(
+def find_port_conflicts(
     tx: Transaction,
     specs: Collection[ServiceSpec],
     exclude: Iterable[str] = (),
     *,
     is_deploy: bool = False,
-) -> Publishers:
-    """Find the other services that publish any of the port numbers in `specs`.
+) -> dict[Port, str]:
+    """Return an error message for each port of `specs` that another service publishes.
 
     Services named in `specs` or `exclude` are ignored. A deploy decides anew which services are
     pruned, so with `is_deploy`, the other services count with the ports that they never took over.
@@ -326,7 +322,7 @@ def find_publishers(
     if not requested:
         return {}
     excluded_names = {spec.name for spec in specs}.union(exclude)
-    taken: Publishers = {}
+    taken: dict[tuple[int | None, Protocol], dict[Port, str]] = {}
     for service in tx.all(Service):
         # A service that is being removed no longer receives connections.
         if service.name in excluded_names or service.is_removing:
@@ -341,7 +337,13 @@ def find_publishers(
         for port in (*(service.ports or ()), *service.spec.ports, *router_ports, *retained):
             if port.published in requested and address_of(port) not in withdrawn:
                 taken.setdefault((port.published, port.protocol), {})[port] = service.name
-    return taken
+    conflicts = {}
+    for port in (port for spec in specs for port in spec.ports):
+        owners = taken.get((port.published, port.protocol), {})
+        if owner := next((owners[other] for other in owners if ports_collide(port, other)), ""):
+            name = f"{port.published}/{port.protocol.value}"
+            conflicts[port] = f"port {name} is already published by service {owner!r}"
+    return conflicts
 
 
 def _list_withdrawn_ports(
@@ -353,16 +355,6 @@ def _list_withdrawn_ports(
     stack = view.get(Stack, service.stack_id or "")
     names = {spec.name for spec in stack.spec.services} if stack else set()
     return service.handover.withheld.ports if all(spec.name in names for spec in specs) else ()
-
-
-def list_port_conflicts(spec: ServiceSpec, taken: Publishers) -> Iterator[tuple[int, str]]:
-    """Yield the index of each of the spec's conflicting ports, and an error message."""
-    for index, port in enumerate(spec.ports if taken else ()):
-        for other_port, owner in taken.get((port.published, port.protocol), {}).items():
-            if ports_collide(port, other_port):
-                name = f"{port.published}/{port.protocol.value}"
-                yield index, f"port {name} is already published by service {owner!r}"
-                break
 
 
 def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bool]]:

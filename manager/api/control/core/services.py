@@ -444,9 +444,9 @@ def check_published(
     Raises:
         CallError: A port is already in use.
     """
-    publishers = revisions.find_publishers(tx, specs.values(), ignored, is_deploy=is_deploy)
+    taken = revisions.find_port_conflicts(tx, specs.values(), ignored, is_deploy=is_deploy)
     for field, spec in specs.items():
-        conflicts = dict(revisions.list_port_conflicts(spec, publishers))
+        conflicts = {index: taken[port] for index, port in enumerate(spec.ports) if port in taken}
         # Port 80 comes first, because clients offer an alternative to it.
         first = [index for index in conflicts if is_http(spec.ports[index])]
         if first and has_files and can_override(spec) and not _has_router(tx):

@@ -143,7 +143,7 @@ def _next_status(
     canary, policy, now_ns = status.canary, snapshot.spec.canary, snapshot.now_ns
     assert canary is not None, status
     if canary.phase is CanaryPhase.SWITCHED:
-        is_over = _has_elapsed(snapshot, canary.since_ns, policy.keep_old_ns, plan)
+        is_over = has_elapsed(snapshot, canary.since_ns, policy.keep_old_ns, plan)
         return replace(canary, phase=CanaryPhase.PROMOTED, since_ns=now_ns) if is_over else canary
     share = 0 if canary.is_withdrawn else policy.share_at(canary.step)
     if canary.phase is CanaryPhase.RUNNING and share != canary.share:
@@ -155,7 +155,7 @@ def _next_status(
     if canary.phase is CanaryPhase.STARTING:
         return replace(canary, phase=CanaryPhase.RUNNING, share=share, since_ns=now_ns)
     is_automatic = policy.is_blue_green and policy.is_automatic and not canary.is_held
-    if is_automatic and _has_elapsed(snapshot, healthy_at_ns, monitor_ns, plan):
+    if is_automatic and has_elapsed(snapshot, healthy_at_ns, monitor_ns, plan):
         if not policy.promotes_on_health:
             return replace(canary, is_held=True, verdict=f"no evidence: {BLUE_GREEN_GAP}")
         verdict = f"all tasks were healthy for {monitor_ns / SECOND_NS:g} s; only health was judged"
@@ -184,7 +184,8 @@ def is_starting_tasks(track: Track, since_ns: int = 0) -> bool:
     )
 
 
-def _has_elapsed(snapshot: Snapshot, since_ns: int, duration_ns: int, plan: Plan) -> bool:
+def has_elapsed(snapshot: Snapshot, since_ns: int, duration_ns: int, plan: Plan) -> bool:
+    """Return whether a period has ended. If it has not, request a pass for when it does."""
     due_at_ns = snapshot.timeline.add(since_ns, duration_ns)
     if snapshot.now_ns < due_at_ns:
         plan.recheck(due_at_ns)
@@ -243,7 +244,7 @@ def _find_overdue(track: Track, canary: CanaryStatus, plan: Plan) -> tuple[Task,
             snapshot.service.hold_ended_at_ns,
             *(node.unresponsive_until_ns for node in nodes),
         )
-        if _has_elapsed(snapshot, since_ns, snapshot.start_bound_ns(task) + limit_ns, plan):
+        if has_elapsed(snapshot, since_ns, snapshot.start_bound_ns(task) + limit_ns, plan):
             detail = explain_status(task.status)
             return (
                 task,

@@ -22,7 +22,7 @@ from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import EXITS, DesiredState
 from skep.domain.rows.updates import UpdateState
-from skep.manager.orchestration.orchestrator.core.canary import Track
+from skep.manager.orchestration.orchestrator.core.canary import Track, has_elapsed
 from skep.manager.orchestration.orchestrator.core.desired_slots import (
     DesiredSlots,
     find_stable_revision,
@@ -127,7 +127,7 @@ def follow_owners(
             )
             if revisions and (slot is None or _is_outdated(track, slot, revisions)):
                 _replace(track.snapshot, number, slots.pop(number, None), revisions[0], plan)
-            elif slot is not None and _awaits_owner_exit(slot.current, snapshot.now_ns, plan):
+            elif slot is not None and _awaits_owner_exit(snapshot, slot.current, plan):
                 del slots[number]
         remaining.append(Track(track.snapshot, slots, DesiredSlots(slots)))
     return remaining
@@ -181,14 +181,10 @@ def find_idle_owner(
     return None
 
 
-def _awaits_owner_exit(task: Task, now_ns: int, plan: Plan) -> bool:
+def _awaits_owner_exit(snapshot: Snapshot, task: Task, plan: Plan) -> bool:
     """Return whether a task stopped for an owner that is exiting, as its successor would."""
-    if task.status.reason is not TaskReason.OWNER_STOPPED or not task.is_wanted:
-        return False
-    due_ns = (task.finished_at_ns or 0) + OWNER_EXIT_NS
-    if now_ns < due_ns:
-        plan.recheck(due_ns)
-    return now_ns < due_ns
+    is_orphan = task.status.reason is TaskReason.OWNER_STOPPED and task.is_wanted
+    return is_orphan and not has_elapsed(snapshot, task.finished_at_ns or 0, OWNER_EXIT_NS, plan)
 
 
 def _wait_for_lost(snapshot: Snapshot, membership: Membership, plan: Plan) -> None:

@@ -51,11 +51,12 @@ def apply_renames(
         CallError: An old service is not pruned, and both services would write to the storage, or it
             is ambiguous which service takes over an anonymous volume.
     """
-    owned = {r.name: () if r.name in stack.omitted else _anonymous_volumes(tx, r) for r in dropped}
+    active = (row for row in dropped if row.name not in stack.omitted)
+    owned = {row.name: volumes_of_service(tx, row, tx.all(Volume)) for row in active}
     pairs = [(old, new) for old in dropped for new in stack.services if _may_succeed(tx, new, old)]
     similarity = {}
     for old, new in pairs:
-        if score := _compare(tx, new, old, owned[old.name]):
+        if score := _compare(tx, new, old, owned.get(old.name, ())):
             # Named storage identifies a service's predecessor.
             predecessors = [row for row in dropped if write_same_storage(row.spec, new)]
             if not predecessors or old in predecessors:
@@ -63,7 +64,7 @@ def apply_renames(
     matches = set(_match_heirs(similarity))
     heirs: dict[str, tuple[str, ...]] = {spec.name: () for spec in stack.services}
     for old, new in pairs:
-        names = [volume.name for volume in owned[old.name]]
+        names = [volume.name for volume in owned.get(old.name, ())]
         inherited = names if (old.name, new.name) in matches else []
         if not (inherited or write_same_storage(old.spec, new) or writes_to_any(new, names)):
             continue
@@ -111,7 +112,7 @@ def return_locations(tx: Transaction, stack: StackSpec, dropped: Sequence[Servic
 
 def must_return_storage(view: View, stack: StackSpec, old: Service) -> bool:
     """Return whether a service that a rollback restores needs a dropped service to stop writing."""
-    volumes = _anonymous_volumes(view, old)
+    volumes = volumes_of_service(view, old, view.all(Volume))
     for new in stack.services:
         current = view.named(Service, new.name)
         is_recreated = current is not None and current.is_removing and not new.mode.is_job
@@ -223,10 +224,6 @@ def _may_write(service: Service) -> bool:
     """Return whether a service could start tasks without another deploy, even if scaled to zero."""
     job = service.job
     return job is None or service.spec.schedule is not None or bool(job.active)
-
-
-def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
-    return tuple(volumes_of_service(view, service, view.all(Volume)))
 
 
 def _match_heirs(similarity: dict[tuple[str, str], _Similarity]) -> Iterator[tuple[str, str]]:

@@ -169,18 +169,22 @@ class StorageHistory:
             self._work += 1 + len(spec.task.run.mounts) + len(target.task.run.mounts)
             if self._work > WORK_LIMIT or (
                 not (use.is_known and is_same_version(target, spec))
-                and (spec.name in heirs or write_same_storage(target, spec))
+                and self.is_shared(target, spec)
                 and not self._are_peers(target.name, spec.name)
                 and self._may_have_started(use)
             ):
                 return spec.name
         return ""
 
+    def is_shared(self, first: ServiceSpec, second: ServiceSpec) -> bool:
+        """Return whether two services share writable storage or an inherited anonymous volume."""
+        return second.name in self._heirs.get(first.name, ()) or write_same_storage(first, second)
+
     def _are_peers(self, name: str, other: str) -> bool:
         """Return whether two services share storage on purpose. If they no longer do, Skep asks."""
         return name != other and any(
             name in specs and other in specs and write_same_storage(specs[name], specs[other])
-            for specs in (self._deployed if self._is_automatic else self._deployed[:1])
+            for specs in (self.deployed if self._is_automatic else self.deployed[:1])
         )
 
     def _may_have_started(self, use: _Use) -> bool:
@@ -198,7 +202,8 @@ class StorageHistory:
         return sum(len(use.spec.task.run.mounts) for use in self._list_uses())
 
     @cached_property
-    def _deployed(self) -> list[dict[str, ServiceSpec]]:
+    def deployed(self) -> list[dict[str, ServiceSpec]]:
+        """The specs of each stored revision by name, latest revision first."""
         return [by_name(row.spec.services) for row in revisions_of(self._view, self._stack)]
 
     @cached_property

@@ -16,19 +16,20 @@ from skep.domain.exposure import get_declared, subtract
 from skep.domain.options.option import with_value
 from skep.domain.releases import is_same_version, step_jobs
 from skep.domain.revisions import by_name, list_differences, with_services
-from skep.domain.rows.objects import Revision, Volume
+from skep.domain.rows.objects import Revision
 from skep.domain.rows.releases import Release, SpecChange
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.storage import writable_storage_of, write_same_storage
+from skep.domain.storage import writable_storage_of
 from skep.errors import Rejected
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.groups import pair_counts
 from skep.manager.workloads.resources.core.stack_revisions import list_service_history, revisions_of
 from skep.manager.workloads.stacks.core.releases import records
+from skep.manager.workloads.stacks.core.releases.downgrades import StorageHistory
 
 _UNPROMOTED = (
     None,
@@ -249,11 +250,11 @@ def find_rival(view: View, stack: Stack, undone: Iterable[SpecChange]) -> str:
     others = list(dict.fromkeys(spec for spec in specs if spec.name not in changes))
     # The specs before a release that has replaced others may never have run together.
     others += (change.before for change in changes.values() if change.before)
-    deployed = [by_name(row.spec.services) for row in revisions_of(view, stack)]
+    history = StorageHistory(view, stack)
 
     def list_shared(first: ServiceSpec | None, second: ServiceSpec | None) -> Iterator[str]:
         if first and second and not (first.mode.is_job or second.mode.is_job):
-            if is_handed_over(view, first, second):
+            if history.is_shared(first, second):
                 yield "storage"
             if subtract(get_declared(first), get_declared(second)) != get_declared(first):
                 yield "traffic"
@@ -263,7 +264,7 @@ def find_rival(view: View, stack: Stack, undone: Iterable[SpecChange]) -> str:
         for other in (spec for spec in others if spec.name != name) if released else ():
             for resource in list_shared(change.before, other):
                 # Services that a deploy has declared side by side share it on purpose.
-                intended = (list_shared(row.get(name), row.get(other.name)) for row in deployed)
+                intended = (list_shared(r.get(name), r.get(other.name)) for r in history.deployed)
                 if resource in released and not any(resource in shared for shared in intended):
                     return f"{other.name} has taken over the {resource} of {name}"
     return ""
@@ -276,15 +277,6 @@ def _list_released(change: SpecChange) -> Iterator[str]:
         yield "storage"
     if old and (not new or not subtract(get_declared(old), get_declared(new)).is_empty):
         yield "traffic"
-
-
-def is_handed_over(view: View, first: ServiceSpec, second: ServiceSpec) -> bool:
-    """Return whether two services share writable storage or an inherited anonymous volume."""
-    names = {first.name, second.name}
-    mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
-    return write_same_storage(first, second) or any(
-        names <= {*mount.services, *mount.former_services} for mount in mounts
-    )
 
 
 def _find_invalidity(spec: StackSpec) -> str:

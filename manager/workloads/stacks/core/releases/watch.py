@@ -30,7 +30,8 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.oneoffs import is_queue_watcher, runs_of
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.resources.core.status import service_view
-from skep.manager.workloads.stacks.core.releases import records, rollback, undo
+from skep.manager.workloads.stacks.core.releases import records, rollback
+from skep.manager.workloads.stacks.core.releases.downgrades import StorageHistory
 
 # Long enough to detect a lost node, even if the leader was on that node.
 CONFIRMATION_NS = 15 * SECOND_NS
@@ -184,9 +185,10 @@ def _find_obstacle(view: View, stack: Stack, release: Release) -> str:
     base = view.get(StackRevision, stack_revision_id(stack.id, release.predecessor))
     if base is not None and base.abandoned_at_ns is not None and base.outcome is None:
         return f"revision {base.number} failed too"
+    history = StorageHistory(view, stack)
     added = [change.after for change in release.changes if change.after and not change.before]
     for old in (change.before for change in release.changes if change.before and not change.after):
-        if any(undo.is_handed_over(view, old, new) for new in added):
+        if any(history.is_shared(old, new) for new in added):
             return f"another service has taken over the data of {old.name}"
     return ""
 
