@@ -147,7 +147,7 @@ def test_failed_first_deploy_keeps_running_services(stage: Stage) -> None:
 
 def test_minimum_uptime_of_a_new_service_includes_its_first_checks(stage: Stage) -> None:
     stage.start_bound_ns = 10 * SECOND_NS
-    stage.deploy(StackSpec(name="shop", services=(service("web", "1"),)))
+    stage.deploy(StackSpec(name="shop", services=(service("web"),)))
     stage.settle()
     stage.work(lambda *_: TaskState.STARTING)
     stage.advance(0.7)

@@ -63,7 +63,7 @@ def advance_move(tx: Transaction, move: TaskMove, silent_ns: SilentNs) -> TaskMo
         trial.update(new.as_regular())
         ledger = Ledger(read_snapshot(trial, snapshot.service, tx.now_ns, str, silent_ns))
         if not ledger.allows([old]):
-            error = ledger.describe(old)
+            error, _ = ledger.describe(old)
             return abandon_move(tx, move, error) if error else None
     tx.update(new.as_regular())
     stop_task(tx, old, "moved by rebalancing")
