@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from skep.domain.releases import step_parent
-from skep.domain.revisions import is_same_definition
+from skep.domain.revisions import by_name, is_same_definition
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
@@ -122,9 +122,11 @@ class StackRollbackChecker:
         old, new = (
             {s.name for s in row.spec.services if not s.mode.is_job} for row in (base, rollback)
         )
-        # An adopted orphan was running before the deploy.
+        # An adopted orphan was running before the deploy, and a later update commits a service.
         existing = {
-            specs[min(specs)].name for specs in self._specs.values() if min(specs) < failed.number
+            specs[min(specs)].name
+            for specs in self._specs.values()
+            if specs.keys() - {failed.number, rollback.number}
         }
         retained = () if rollback.partial is None else rollback.partial.services
         if old - new or new - {*old, *existing, *retained}:
@@ -138,6 +140,8 @@ class StackRollbackChecker:
             specs = self._specs.get(service.id, {})
             numbers = sorted(number for number in specs if number < rollback.number)
             if len(numbers) < 2 or numbers[-1] != failed.number:
+                continue
+            if _is_redeclared(tables, service.name, failed, rollback):
                 continue
             if rollback.partial is not None and service.name in rollback.partial.services:
                 tasks = tuple(tables.tasks_of_service(service.id))
@@ -165,6 +169,18 @@ class StackRollbackChecker:
         }
         missing = frozenset(name for name in specs if not _is_live(tables, name))
         self.rollbacks.append(StackRollback(row.spec.name, row.number, specs, restored, missing))
+
+
+def _is_redeclared(
+    tables: Tables, name: str, failed: StackRevision, rollback: StackRevision
+) -> bool:
+    """Return whether a later deploy has changed or dropped a service, even if that still waits."""
+    declared = by_name(failed.spec.services).get(name)
+    return any(
+        by_name(row.spec.services).get(name) != declared
+        for row in tables.all(StackRevision)
+        if row.stack_id == failed.stack_id and failed.number < row.number < rollback.number
+    )
 
 
 def _is_live(tables: Tables, name: str) -> bool:
