@@ -27,7 +27,7 @@ from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Violation, World
 from tests.sim.mixed.features import track_features
 from tests.sim.mixed.stage import Stage
-from tests.sim.mixed.workloads import WORKLOADS
+from tests.sim.mixed.workloads import WITHIN_S, WORKLOADS
 from tests.sim.operations.machines import patch_restic
 from tests.sim.scenarios import storms
 from tests.sim.scenarios.claims import wait_for_operations
@@ -156,7 +156,7 @@ def _has_strays(cluster: SimCluster) -> bool:
 
 async def _converge(cluster: SimCluster) -> None:
     """Wait until the machines, the netproxies and all managers agree with the leader."""
-    deadline = cluster.world.now() + storms.CONVERGED_WITHIN_S
+    deadline = cluster.world.now() + WITHIN_S
     while problems := groups.list_problems(cluster) or storms.list_replication_problems(cluster):
         if cluster.world.now() > deadline:
             raise Violation(f"not converged: {'; '.join(problems[:8])}")

@@ -27,6 +27,7 @@ from skep.manager.controllers.notifications.actor import MAX_RETRY_S
 from skep.manager.controllers.notifications.adapters import sender
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.orchestration.orchestrator.core.restart import RESTART_LOOP_NS
 from skep.manager.workloads.images.core import checks
 from skep.runtime.env import Env
 from skep.worker.agent.agent import Agent
@@ -65,7 +66,8 @@ from tests.sim.scenarios.undecided import ReleaseOperator
 from tests.support.fake_repositories import FakeRepositories
 from tests.support.inbox import URL, Inbox
 
-WITHIN_S = 200.0
+# A task that ends a restart loop must stay up for twice as long as its predecessors did.
+WITHIN_S = storms.CONVERGED_WITHIN_S + 2 * RESTART_LOOP_NS / SECOND_NS
 # After a fault, the managers' view of a machine is current again once its agent has reconnected.
 RECONNECTED_S = 20.0
 _OPERATOR_NAMES = re.compile(r"[sn]\d+|stack_.*")
