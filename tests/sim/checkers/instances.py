@@ -18,6 +18,7 @@ from skep.domain.storage import forbids_overlap, storage_of
 from skep.domain.updates import find_overlap_obstacle, has_state
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.database.store.core.transaction import R
 from skep.manager.orchestration.orchestrator.core.progress import REPLACE_IN_PLACE_NS
 from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.orchestration.services.revisions import spec_of
@@ -62,7 +63,12 @@ class InstanceChecker:
         members = [row for name in group.members if (row := tables.named(Service, name))]
         if any(_changes_spec(change, group) for change in changes):
             return  # The command also contains a later request, which did not apply to the stop.
-        if old.id in self._given_up or _is_unavoidable(tables, old, members, slot):
+        members, slot = _with_earlier(members, changes), _with_earlier(slot, changes)
+        node = tables.get(Node, old.node_id or "")
+        if node is None or old.id in self._given_up:
+            return
+        nodes = _with_earlier([node], changes)
+        if any(_is_unavoidable(tables, old, row, members, slot) for row in nodes):
             return
         context = f"instance of {old.name} stops serving ({old.id} of revision {old.revision})"
         prepared = [t for t in slot if t.is_wanted and t.status.state is TaskState.READY]
@@ -85,6 +91,15 @@ class InstanceChecker:
         if 0 < status.policy.parallelism <= len(down):
             self._fail(f"{context}: slots {down} of its group are already updating")
         self._interrupted[key] = service.name, status.started_at_ns
+
+
+def _with_earlier(rows: Sequence[R], changes: Sequence[Change]) -> list[R]:
+    """Add the versions of rows that a command has replaced. Its decisions may have read them."""
+    olds = (change.old for change in changes)
+    earlier = (
+        old for old in olds for row in rows if isinstance(old, type(row)) and old.id == row.id
+    )
+    return [*rows, *earlier]
 
 
 def _changes_spec(change: Change, group: Group) -> bool:
@@ -131,11 +146,10 @@ def _is_still_down(tables: Tables, root: str, slot: int, name: str, started_at_n
 
 
 def _is_unavoidable(
-    tables: Tables, old: Task, members: Sequence[Service], slot: Sequence[Task]
+    tables: Tables, old: Task, node: Node, members: Sequence[Service], slot: Sequence[Task]
 ) -> bool:
     """Return whether a user, an operation or the task's node requires the stop."""
-    node = tables.get(Node, old.node_id or "")
-    if node is None or node.state is NodeState.DOWN:
+    if node.state is NodeState.DOWN:
         return True
     if any(row.is_stopped or row.is_removing or row.hold_reason(old.slot) for row in members):
         return True
