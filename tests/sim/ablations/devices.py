@@ -68,6 +68,7 @@ async def _find_nothing(*_: object) -> str:
 
 def _start_regardless(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(start_blockers, "_device_holder", lambda *_: "")
+    patch.setattr(StrayTasks, "find_device_holder", _find_nothing)
 
 
 def _ablate(remove: Callable[[pytest.MonkeyPatch], None], scenario: str, words: str) -> Ablation:
