@@ -64,8 +64,8 @@ def bad_canary(fault: str, timeout_s: float, verdict: str, site: Site, name: str
         code, output = shop.deploy("2", fault)
     status = shop.wait_for_verdict()
     is_slow = fault == "slow"
+    assert re.search(verdict, reveal(status.verdict)), status
     assert (status.phase is CanaryPhase.ABORTED, status.is_withdrawn) == (not is_slow, is_slow)
-    assert re.search(verdict, reveal(status.verdict)), status.verdict
     assert code == (Exit.PAUSED if is_slow else Exit.ROLLED_BACK)
     assert reveal(status.verdict) in " ".join(output.split())
     site.net.settle()
