@@ -261,3 +261,17 @@ def test_incomplete_successor_is_dropped_if_it_must_move(stage: Stage) -> None:
     assert watch(stage, 20) == 1
     assert_paired(stage, 1)
     assert stage.task("vpn.1").node_id == old.node_id
+
+
+def test_instance_moves_while_its_owners_update_is_busy_elsewhere(stage: Stage) -> None:
+    slow = replace(STOP_FIRST, delay_ns=200 * SECOND_NS)
+    deploy(stage, vpn(replicas=3, update=slow), app(replicas=3))
+    update(stage, vpn(2))
+    run(stage, 10)
+    (old,) = (task for task in live(stage, "vpn") if task.slot == 3)
+    assert version_of(stage, old) == 1
+    stage.set_availability(old.node_id or "", Availability.DRAIN)
+    run(stage, 10)
+    (moved,) = (task for task in live(stage, "app") if task.slot == old.slot)
+    assert is_serving(moved)
+    assert moved.node_id != old.node_id

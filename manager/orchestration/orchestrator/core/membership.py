@@ -96,13 +96,17 @@ class Membership:
     def _may_join(self, chain: Sequence[Task]) -> bool:
         """Return whether the service may have a task below a chain of owners, root last.
 
-        It stays in its instances, but enters none that an owner's update is about to replace.
+        It stays in its instances and follows their moves, but enters no other instance that an
+        owner's update is about to replace.
         """
         if any(task.service_id == self.service.id for task in chain):
             return False
+        root = chain[-1]
         return not any(map(self._is_superseded, chain)) or any(
             task.service_id == self.service.id and self._name_owner(task) == self.owner_name
-            for task in list_bound(self.view, chain[-1])
+            for other in self.view.tasks_of_service(root.service_id)
+            if other.is_wanted and (other.slot, other.revision) == (root.slot, root.revision)
+            for task in list_bound(self.view, other)
         )
 
     def _is_superseded(self, task: Task) -> bool:
