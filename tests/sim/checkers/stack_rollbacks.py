@@ -54,6 +54,10 @@ class StackRollbackChecker:
         """The service revisions that have been current without an unfinished update."""
         self._bases: dict[tuple[str, int], Stack] = {}
         """The stack before each revision that has interrupted no other."""
+        self._first_revisions: dict[str, int] = {}
+        """The revision with which each existing service was created, by name."""
+        self._existing: dict[tuple[str, int], set[str]] = {}
+        """The services that existed with each base. A stack still lists those that users remove."""
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Inspect a committed command."""
@@ -100,11 +104,20 @@ class StackRollbackChecker:
             case _, Revision() as row:
                 self._specs.setdefault(row.service_id, {})[row.number] = row.spec
             case _, Service() as service:
+                if service.is_removing:
+                    self._first_revisions.pop(service.name, None)
+                else:
+                    self._first_revisions.setdefault(service.name, service.revision)
                 if service.update is None or not service.update.state.is_on_trial:
                     self._rolled_out.add((service.id, service.revision))
             case Stack() as old, Stack() as new if old.revision != new.revision:
                 if old.complete_revision == old.revision:
                     self._bases[new.id, new.revision] = old
+                    self._existing[new.id, new.revision] = {
+                        name
+                        for name, first in self._first_revisions.items()
+                        if first < new.revision
+                    }
 
     def _check_causes(self, abandoned: Sequence[StackRevision], created: Sequence[object]) -> None:
         """Check that each revision that is now shown as rolled back has its rollback."""
@@ -129,7 +142,8 @@ class StackRollbackChecker:
             if specs.keys() - {failed.number, rollback.number}
         }
         retained = () if rollback.partial is None else rollback.partial.services
-        if old - new or new - {*old, *existing, *retained}:
+        lost = (old - new) & self._existing[failed.stack_id, failed.number]
+        if lost or new - {*old, *existing, *retained}:
             self._fail(f"stack rollback has {sorted(new)}, not {sorted(old)}")
 
     def _check_specs(self, failed: StackRevision, rollback: StackRevision, tables: Tables) -> None:
