@@ -20,7 +20,7 @@ from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.devices import are_in_conflict
 from skep.domain.hostpaths import PATH_ADVICE, find_path_uses
 from skep.domain.messages.paths import PathProblem
-from skep.domain.messages.session import Assignment, NodeDirective
+from skep.domain.messages.session import ORPHANED, Assignment, NodeDirective
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.project import is_in_own_volume
 from skep.domain.rows.copies import REPORTED_COPIES_LIMIT, CopyReport, CopyWriter, LocalCopy
@@ -44,6 +44,7 @@ from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env, Timer
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.held_tasks import describe_task
+from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, RunningTask
 from skep.worker.storage.core import copies as rules
 from skep.worker.storage.core.copies import CopyStore
@@ -98,6 +99,10 @@ class StrayTasks:
 
     async def find_before_job(self, volume: str, device: str = "") -> str:
         """Check a volume that is about to be replaced, moved or deleted, and its host path."""
+        core, names = self.core(), (volume, device) if device else (volume,)
+        for machine in core.tasks if core else ():
+            if _is_stray_process(machine) and _may_write(machine, names):
+                return _describe_stray(machine.assignment.task.id)
         return await self._find(
             lambda name: are_nested(name, device) if device and name[0] == "/" else name == volume
         )
@@ -105,7 +110,7 @@ class StrayTasks:
     async def _find(self, is_needed: Callable[[str], bool]) -> str:
         for running in await self._list_strays():
             if running.storage is None or any(map(is_needed, running.storage)):
-                return f"task {running.task_id[:12]} is still writing to the same storage"
+                return _describe_stray(running.task_id)
         return ""
 
     async def _list_strays(self) -> list[RunningTask]:
@@ -116,6 +121,25 @@ class StrayTasks:
             if machine is None or machine.is_finished or not machine.is_awaited:
                 strays.append(running)
         return strays
+
+
+def _is_stray_process(machine: TaskMachine) -> bool:
+    """Return whether a task is a stray that `list_running` misses, because it has no container."""
+    is_container = machine.assignment.spec.task.engine == DOCKER
+    return machine.may_run and not (machine.is_awaited or is_container)
+
+
+def _may_write(machine: TaskMachine, names: Collection[str]) -> bool:
+    """Return whether a task may write to one of these volumes or host paths."""
+    if machine.assignment.task.revision == ORPHANED:
+        return True  # Its spec is unknown.
+    writable = writable_storage_of(machine.assignment.spec)
+    anonymous = dict(machine.status.volumes).values()
+    return any(name in anonymous or any(s.may_reach(name) for s in writable) for name in names)
+
+
+def _describe_stray(task_id: TaskId) -> str:
+    return f"task {task_id[:12]} is still writing to the same storage"
 
 
 class CopyBlocked(Retryable):

@@ -1,4 +1,4 @@
-"""Writers and jobs wait for the containers that nobody else waits for."""
+"""Writers and jobs wait for the tasks that nobody else waits for."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from skep.domain.messages.backups import BackupAction
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.copies import ExpectedCopy, LocalCopy
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import DOCKER, UpdateOrder, UpdatePolicy
+from skep.domain.spec.service import DOCKER, PROCESS, UpdateOrder, UpdatePolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.worker.core.events import EventTime
+from skep.worker.core.stopping import assignment_of_orphan
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.protocol import RunningTask
+from skep.worker.engine.protocol import ExistingTask, RunningTask
 from skep.worker.storage.core.copies import ForeignMount, find_foreign_writer
 from skep.worker.volumes.runner import JobRunner
 from skep.worker.volumes.tracker import StrayTasks
@@ -33,7 +34,7 @@ WRITING = "task old is still writing"
 
 def strays_of(storage: tuple[str, ...] | None, machine: object = None) -> StrayTasks:
     running = mock.AsyncMock(return_value=[RunningTask(task_id=TaskId("old"), storage=storage)])
-    return StrayTasks(running, lambda: mock.Mock(task=lambda _: machine))
+    return StrayTasks(running, lambda: mock.Mock(task=lambda _: machine, tasks=()))
 
 
 def writer(mount: Mount, order: UpdateOrder | None = None) -> Assignment:
@@ -42,14 +43,24 @@ def writer(mount: Mount, order: UpdateOrder | None = None) -> Assignment:
     return replace(assignment(), spec=replace(spec, task=task, update=UpdatePolicy(order=order)))
 
 
-def machine_of(recorded: TaskState | None) -> TaskMachine:
+def machine_of(recorded: TaskState | None, mount: Mount = VOLUME) -> TaskMachine:
     """Return a running task that the managers have in this state, or have deleted."""
     running, at = assignment("old", state=TaskState.RUNNING), EventTime(now=0.0, wall_ns=0)
-    machine = TaskMachine(running, running.task.status)
+    spec = writer(mount).spec
+    machine = TaskMachine(replace(running, spec=spec), running.task.status)
     if recorded is None:
         machine.drop(at)
     else:
-        machine.assign(at, assignment("old", desired=DesiredState.SHUTDOWN, state=recorded))
+        stopped = assignment("old", desired=DesiredState.SHUTDOWN, state=recorded)
+        machine.assign(at, replace(stopped, spec=spec))
+    return machine
+
+
+def forgotten_machine(engine: str) -> TaskMachine:
+    """Return a task that the agent has found in an engine, but not in its state."""
+    found = assignment_of_orphan(ExistingTask(task_id=TaskId("old"), engine=engine))
+    machine = TaskMachine(found, found.task.status)
+    machine.is_dropped = True
     return machine
 
 
@@ -90,6 +101,26 @@ def test_a_stray_task_blocks_restores_and_deletions_but_not_backups(
         await node.run_job(BackupAction.SAVE_FILES, copy=copy)
 
     run(check)
+
+
+@pytest.mark.parametrize(
+    ("machine", "volume", "device", "waits"),
+    [
+        (machine_of(None), "data", "", True),
+        (machine_of(TaskState.ORPHANED), "data", "", True),
+        (machine_of(None, BIND), "data", "/srv", True),
+        (forgotten_machine(PROCESS), "data", "", True),
+        (forgotten_machine(DOCKER), "data", "", False),
+        (machine_of(TaskState.RUNNING), "data", "", False),
+        (machine_of(None), "other", "", False),
+        (machine_of(None, BIND), "data", "", False),
+    ],
+)
+def test_a_job_waits_for_stray_tasks_that_are_not_containers(
+    machine: TaskMachine, volume: str, device: str, waits: bool
+) -> None:
+    strays = StrayTasks(core=lambda: mock.Mock(tasks=(machine,)))
+    assert (WRITING in asyncio.run(strays.find_before_job(volume, device))) is waits
 
 
 @pytest.mark.parametrize(
