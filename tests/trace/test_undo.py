@@ -915,3 +915,20 @@ def test_rollback_does_not_restore_two_writers_of_the_same_storage(stage: Stage)
     run(stage, stalled=["web"])
     deploy(stage, db(2, "app", mounts=()), web(CRASHING), prune=True)
     assert serving(stage, "app", "db", "web") == ["2", "2", "1"]
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_deploy_that_only_resets_a_count_commits_nothing(stage: Stage, is_watched: bool) -> None:
+    deploy(stage, api(1), web(1))
+    deploy(stage, api(2), web(2))
+    if is_watched:
+        promote(stage)
+    stage.update(web(2, replicas=2))
+    run(stage)
+    deploy(stage, api(2), web(2))
+    assert stage.service().spec.replicas == 1
+    if is_watched:
+        crash(stage)
+    else:
+        abort(stage)
+    assert serving(stage) == ["1", "1"]

@@ -98,6 +98,13 @@ class DeployOpening:
         is_revised = old.revision != stack.revision
         rows = {**changed, **{name: tx.named(Service, name) for name in removed}}
         rows = {name: row for name, row in rows.items() if name not in self.unfinished}
+        # Without a revision, a new count is only scaling, which leaves a service in its release.
+        for release in () if is_revised else tx.releases_of(stack.id):
+            is_kept = release in self._continued or release.is_watched
+            for name in release.list_names() & self._specs.keys() if is_kept else ():
+                row = rows.get(name)
+                if row and row.spec.replicas != self._specs[name].replicas and not row.is_stopped:
+                    del rows[name]
         for release in self._continued:
             self._adjust(release)
         if not (is_revised or rows or self._replaced or self._has_new_verdict(old)):
