@@ -393,7 +393,8 @@ class Operator:
         if own := [task.id for task in listed.tasks if not self.is_foreign(task.service_name)]:
             task_id = self._rng.choice(own)
             request_id = caller.ids.new_id()
-            with contextlib.suppress(NotFound):
+            # Another workload may be moving or backing up the task's volume.
+            with contextlib.suppress(NotFound), self._unless_rejected("while its slot is held"):
                 if is_restart:
                     restart = RestartTaskRequest(request_id=request_id, ref=task_id)
                     await self._call_until_definite(caller, "RestartTask", restart, Task)
@@ -414,7 +415,8 @@ class Operator:
             prune=True,
             accept_new_storage=True,
         )
-        with _unless_second_writer(*services), self._unless_handover_is_rejected():
+        # Random aliases and volumes may need a handover that takes two deploys.
+        with _unless_second_writer(*services), self._unless_rejected(*UNSUPPORTED_HANDOVERS):
             response = await self._call_until_definite(
                 caller, "DeployStack", request, DeployStackResponse
             )
@@ -423,12 +425,12 @@ class Operator:
             self.acknowledged += 1
 
     @contextlib.contextmanager
-    def _unless_handover_is_rejected(self) -> Generator[None]:
-        """Accept that random aliases and volumes may need a handover that takes two deploys."""
+    def _unless_rejected(self, *reasons: str) -> Generator[None]:
+        """Accept a rejection whose message contains one of the reasons."""
         try:
             yield
         except FailedPrecondition as error:
-            if not any(text in error.message for text in UNSUPPORTED_HANDOVERS):
+            if not any(text in error.message for text in reasons):
                 raise
             self._world.trace.note("operator", f"rejected: {error}")
 
@@ -513,8 +515,8 @@ def _service_names(request: Struct) -> list[str]:
     match request:
         case DeployStackRequest():
             return [spec.name for spec in request.spec.services]
-        case ListRevisionsRequest():
-            return [request.service]
+        case ListRevisionsRequest(service=name) | ListTasksRequest(service=str(name)):
+            return [name]
         case GetRequest() | RemoveRequest() | RollbackServiceRequest() | UpdateServiceRequest():
             return [request.ref]
     return []

@@ -59,8 +59,8 @@ class StackModel:
         """Record an acknowledged deploy, which overrides earlier rollbacks of the stack."""
         self.sync(before=response.stack.revision)
         previous = self._pruned | {name: self._wanted.pop(name) for name in self._members()}
-        self._pruned = {name: spec for name, spec in previous.items() if name in response.removed}
         self._wanted.update((spec.name, spec) for spec in specs)
+        self._pruned = {name: spec for name, spec in previous.items() if name not in self._wanted}
         for name in response.created:
             self._acknowledged_revisions.pop(name, None)
 
@@ -84,7 +84,8 @@ class StackModel:
         for name, spec in self._pruned.items():
             if name in rollback.specs and name not in rollback.missing:
                 self._wanted[name] = spec
-        self._pruned = {}
+        # The other services are pruned by independent releases, which may still fail too.
+        self._pruned = {n: spec for n, spec in self._pruned.items() if n not in rollback.specs}
         for name, row in rollback.restored.items():
             if name in self._wanted and row.number > self._acknowledged_revisions.get(name, 0):
                 self._wanted[name] = row.spec
