@@ -27,7 +27,6 @@ from skep.manager.controllers.notifications.actor import MAX_RETRY_S
 from skep.manager.controllers.notifications.adapters import sender
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
-from skep.manager.orchestration.orchestrator.core.restart import RESTART_LOOP_NS
 from skep.manager.workloads.images.core import checks
 from skep.runtime.env import Env
 from skep.worker.agent.agent import Agent
@@ -66,8 +65,7 @@ from tests.sim.scenarios.undecided import ReleaseOperator
 from tests.support.fake_repositories import FakeRepositories
 from tests.support.inbox import URL, Inbox
 
-# A task that ends a restart loop must stay up for twice as long as its predecessors did.
-WITHIN_S = storms.CONVERGED_WITHIN_S + 2 * RESTART_LOOP_NS / SECOND_NS
+WITHIN_S = storms.CONVERGED_WITHIN_S + stacks.STEADY_WITHIN_S
 # After a fault, the managers' view of a machine is current again once its agent has reconnected.
 RECONNECTED_S = 20.0
 _OPERATOR_NAMES = re.compile(r"[sn]\d+|stack_.*")
@@ -98,7 +96,7 @@ async def run_groups(stage: Stage) -> None:
     await operator.deploy()
     await operator.run(await stage.storm())
     await stage.repair()
-    await operator.repair()
+    await operator.repair(WITHIN_S)
 
 
 async def run_traffic(stage: Stage) -> None:

@@ -86,7 +86,7 @@ async def _run(world: World, *, is_calm: bool) -> None:
             nemesis.heal()
         calm_workers(cluster)
         await storms.wait_for_nodes(cluster)
-        await operator.repair()
+        await operator.repair(storms.CONVERGED_WITHIN_S)
         await converge(cluster, storms.CONVERGED_WITHIN_S)
 
 
@@ -154,19 +154,19 @@ class GroupOperator:
             with self._tolerate_errors():
                 await action(name)
 
-    async def repair(self) -> None:
+    async def repair(self, within_s: float) -> None:
         """Activate all nodes, and deploy a good release, which must succeed once it is accepted."""
         world = self._cluster.world
         for _ in range(REPAIR_ATTEMPTS):
             with self._tolerate_errors():
                 await self._activate()
                 if self._mounts:
-                    await wait_for_operations(self._cluster, storms.CONVERGED_WITHIN_S)
+                    await wait_for_operations(self._cluster, within_s)
                     await self._activate()
                 self._specs = self._list_placeable()
                 self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
                 await self.deploy()
-                await self._wait_for_deploy()
+                await self._wait_for_deploy(within_s)
                 await wait_for_success(world, self._cluster, STACK)
                 return
             await asyncio.sleep(5.0)
@@ -190,12 +190,10 @@ class GroupOperator:
         except ClientError as error:
             self._cluster.world.trace.note("operator", f"failed: {error}")
 
-    async def _wait_for_deploy(self) -> None:
+    async def _wait_for_deploy(self, within_s: float) -> None:
         try:
             await self._cluster.world.eventually(
-                "the deploy ends",
-                lambda: not self._is_deploying(),
-                within_s=storms.CONVERGED_WITHIN_S,
+                "the deploy ends", lambda: not self._is_deploying(), within_s=within_s
             )
         except Violation as error:
             raise Violation(f"{error}: {'; '.join(list_problems(self._cluster))}") from None

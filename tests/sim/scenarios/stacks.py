@@ -28,6 +28,7 @@ from skep.domain.spec.service import (
     TaskSpec,
     UpdatePolicy,
 )
+from skep.manager.orchestration.orchestrator.core.restart import RESTART_LOOP_NS
 from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import SimNode, Violation, World
@@ -36,6 +37,9 @@ from tests.sim.scenarios.updates import start_cluster
 
 RELEASES = 6
 OVER_WITHIN_S = 240.0
+# A task that ends a restart loop must stay up for twice as long as its predecessors did. Releases
+# and disruption budgets wait for that.
+STEADY_WITHIN_S = 2 * RESTART_LOOP_NS / SECOND_NS
 STOP_AFTER_NS = 8 * SECOND_NS
 DEPENDENCIES = (
     Dependency(service="migrate", on="db", condition=Condition.HEALTHY),
