@@ -1,8 +1,8 @@
 """Checks what rollbacks may release, and what they may undo.
 
 Every edit of the operator leaves a unique mark in a spec: a release name or a label. The checker
-relies only on these marks, on the tasks, and on what the operator reports having asked for. It does
-not use Skep's records of released versions or deploys.
+relies only on these marks, on the rollouts, and on what the operator reports having asked for. It
+does not use Skep's records of released versions or deploys.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from skep.domain.messages.endpoints import is_serving
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -48,6 +49,8 @@ class ReleaseChecker:
         """The step of the operator that last introduced each mark."""
         self.requested: set[Mark] = set()
         """The versions that the operator has deployed since they were last withdrawn."""
+        self.in_flight: set[Mark] = set()
+        """The versions in the current request, which may arrive after they have been withdrawn."""
         self.released: set[Mark] = set()
         """The promoted canaries, and other versions that were named in a rollback or rolled out."""
         self.last_steps: dict[str, int] = {}
@@ -138,7 +141,11 @@ class ReleaseChecker:
     def _check_spec(self, old: object, service: Service) -> None:
         """Check that only a user brings back a version that was never released."""
         version = version_of(service.spec)
+        # Slots that have no node are updated later. `UpdateChecker` checks the completion.
+        is_complete = service.update and service.update.state is UpdateState.COMPLETED
         previous = version_of(old.spec) if isinstance(old, Service) else None
+        if version == previous and is_complete and not service.spec.canary.is_enabled:
+            self.released.add(version)
         if version == previous or version not in self.steps:
             return
         if version not in self.released and version not in self.requested:
@@ -148,7 +155,7 @@ class ReleaseChecker:
             self.released.add(version)  # A new service has no other version.
         else:
             self._withdrawn.add(previous)
-            self.requested.discard(previous)
+            self.requested -= {previous} - self.in_flight
 
     def _check_share(self, service: Service, tables: Tables) -> None:
         """Check that an unpromoted version serves only alongside a released one."""

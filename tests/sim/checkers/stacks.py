@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from skep.domain.rows.objects import IdempotencyRecord, Revision, Service
+from skep.domain.rows.objects import IdempotencyRecord, Revision, Service, Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
@@ -19,6 +19,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.workloads.resources.core.status import service_view
+from tests.sim.checkers.updates import is_serving
 
 # A user who changes one service does not wait for its dependencies.
 _DIRECT = ("/UpdateService", "/RollbackService")
@@ -54,11 +55,13 @@ class StackChecker:
                     () if stack.is_down else _list_monitored(row, tables, row.updated_at_ns)
                 ):
                     self.fail(f"the update of {stack.name} completes while {name} is monitored")
-            if _is_ordered(row, stack, tables):
+            # A request that changes a finished service first commits it in a row of its own.
+            if (before or row.is_open) and _is_ordered(row, stack, tables):
                 for name in sorted(
                     started.keys() & _list_applied(row.status) - _list_applied(before)
                 ):
-                    self._check_start(started[name], row, stack, tables)
+                    self._check_gates(started[name], stack, changes, tables)
+                    self._check_overlap(started[name], row, stack, tables)
 
     def _check_membership(self, stack: Stack, tables: Tables) -> None:
         releases = (row for row in tables.releases_of(stack.id) if row.is_open)
@@ -66,14 +69,13 @@ class StackChecker:
             if count > 1:
                 self.fail(f"{name} belongs to {count} open releases")
 
-    def _check_start(
-        self, service: Service, release: Release, stack: Stack, tables: Tables
+    def _check_gates(
+        self, service: Service, stack: Stack, changes: Sequence[Change], tables: Tables
     ) -> None:
         owners = _list_owners(service, tables)
         for edge in stack.spec.dependencies:
             if edge.service == service.name and edge.is_required and edge.on not in owners:
-                self._check_gate(edge, tables)
-        self._check_overlap(service, release, stack, tables)
+                self._check_gate(edge, changes, tables)
 
     def _check_overlap(
         self, service: Service, release: Release, stack: Stack, tables: Tables
@@ -108,16 +110,27 @@ class StackChecker:
         ):
             self.fail(f"{service.name} reuses number {row.number} of an earlier stack revision")
 
-    def _check_gate(self, gate: Dependency, tables: Tables) -> None:
+    def _check_gate(self, gate: Dependency, changes: Sequence[Change], tables: Tables) -> None:
         on = tables.named(Service, gate.on)
         if on is None:
             self.fail(f"{gate.service} is released without {gate.on}")
             return
         view = service_view(tables, on, alone=True)
-        if gate.condition is Condition.COMPLETED and view.phase is not Phase.COMPLETED:
+        # A later write in the same command may have rerun the job, or ended the task.
+        olds = [change.old for change in changes]
+        rows = (on, *(old for old in olds if isinstance(old, Service) and old.id == on.id))
+        was_up = any(isinstance(t, Task) and t.service_id == on.id and is_serving(t) for t in olds)
+        if gate.condition is Condition.COMPLETED and not any(_has_run(r, tables) for r in rows):
             self.fail(f"{gate.service} is released before {gate.on} is complete")
-        if gate.condition is Condition.HEALTHY and not view.running:
+        if gate.condition is Condition.HEALTHY and not (view.running or was_up):
             self.fail(f"{gate.service} is released before {gate.on} is healthy")
+
+
+def _has_run(job: Service, tables: Tables) -> bool:
+    """Return whether a job has completed, or a rollback has restored it without a run."""
+    is_restored = job.job is not None and bool(job.job.runs) and job.latest_run is None
+    view = service_view(tables, job, alone=True)
+    return view.phase is Phase.COMPLETED or (is_restored and view.is_converged)
 
 
 def _is_ordered(release: Release, stack: Stack, tables: Tables) -> bool:

@@ -336,6 +336,10 @@ class UpdateChecker:
             # Storage is rolled back only on request, and an image's volume may be discovered late.
             tasks = self._tasks.get(new.id, {}).values()
             can_roll_back &= not has_writable_storage(new.spec, tasks)
+            # A replaced update that had storage is as far back as a rollback could go.
+            rows = (self._revision(new, n) for n in range(status.base_revision + 1, new.revision))
+            writers = (row.spec for row in rows if row and has_writable_storage(row.spec))
+            can_roll_back &= not any(self._is_taken(new, spec) for spec in writers)
         if base is not None and (new.spec.has_members or base.spec.has_members):
             # Even on request, members are not moved to other volumes.
             can_roll_back &= base.spec.task.run.mounts == new.spec.task.run.mounts
@@ -666,7 +670,7 @@ class UpdateChecker:
     def _check_floor(self, service_id: ServiceId) -> None:
         service = self._services.get(service_id)
         floor = self._floors.setdefault(service_id, _Floor())
-        if service is None or service.is_removing:
+        if service is None or service.is_removing or service.spec.mode.is_job:
             floor.is_armed = False
             return
         slots = self._slots(service)
@@ -677,8 +681,12 @@ class UpdateChecker:
         is_global = service.spec.mode is ServiceMode.GLOBAL
         size = {tasks[-1].pinned_node_id for tasks in slots.values()} if is_global else minimum
         rules = (size, status and (status.state, status.policy, status.started_at_ns))
+        # The task of an aborted canary has lost its traffic, even if its slot has no other.
+        retired = status.retired_revisions if status else ()
+        tasks = self._tasks.get(service_id, {}).values()
+        staying = {task.slot for task in tasks if is_serving(task) and task.revision not in retired}
         # With too many slots, serving slots may be removed, depending on the spread.
-        are_all_serving = serving >= max(minimum, len(slots))
+        are_all_serving = len(staying) >= max(minimum, len(slots))
         floor.is_armed = are_all_serving or (floor.is_armed and rules == floor.rules)
         floor.rules = rules
         is_changing = status is not None and status.state in ACTIVE_STATES

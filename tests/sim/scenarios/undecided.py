@@ -32,11 +32,11 @@ from tests.sim.checkers.releases import PRUNED, list_marks, version_of
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.operator_services import Bad, with_release
 from tests.sim.environment.world import World
-from tests.sim.scenarios.stacks import check_stack_consistent, inject_random_outage
+from tests.sim.scenarios.stacks import STEADY_WITHIN_S, check_stack_consistent, inject_random_outage
 from tests.sim.scenarios.updates import start_cluster
 
 STEPS = 24
-SETTLED_S = 120.0
+SETTLED_S = 120.0 + STEADY_WITHIN_S
 NAME = "blog"
 CANARIES = {
     "api": CanaryPolicy(strategy=UpdateStrategy.CANARY, share=25),
@@ -165,11 +165,10 @@ class ReleaseOperator:
             marks |= {
                 (service.name, PRUNED) for service in listed if service.name not in self._file
             }
-        self._checker.requested |= set(map(version_of, spec.services))
         steps = dict(self._checker.steps)
         self._checker.steps |= dict.fromkeys(marks, self._step)
         try:
-            with self._changing(name for name, _ in marks) as notes:
+            with self._changing((name for name, _ in marks), spec.services) as notes:
                 response = await self._client.stacks.deploy(
                     spec, prune=not is_partial, partial=is_partial
                 )
@@ -188,21 +187,25 @@ class ReleaseOperator:
         spec = self._edit(service.spec)
         marks = list_marks([spec]) - list_marks([service.spec])
         self._checker.steps |= dict.fromkeys(marks, self._step)
-        self._checker.requested.add(version_of(spec))
         self._edited.add(spec.name)
-        with self._changing([spec.name]) as notes:
+        with self._changing([spec.name], [spec]) as notes:
             changed = await self._client.services.change(
                 spec.name, lambda old: self._redo(old, spec, marks)
             )
             notes += changed.notes
 
     @contextlib.contextmanager
-    def _changing(self, names: Iterable[str]) -> Generator[list[str]]:
+    def _changing(self, names: Iterable[str], specs: Iterable[ServiceSpec]) -> Generator[list[str]]:
         """Count a request as joining an open release, unless its notes turn out not to say so."""
         checker, notes = self._checker, list[str]()
         checker.last_steps |= dict.fromkeys(names, self._step)
         earlier, checker.joined_step = checker.joined_step, self._step
-        yield notes
+        checker.in_flight = set(map(version_of, specs))
+        checker.requested |= checker.in_flight
+        try:
+            yield notes
+        finally:
+            checker.in_flight = set()
         if not any("becomes one release" in note for note in notes):
             checker.joined_step = earlier
 

@@ -1,0 +1,130 @@
+"""The checkers accept correct histories that random runs reach only rarely."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import pytest
+
+from skep.domain.messages.control import AbortServiceRequest
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.order import Condition
+from skep.manager.api.control.core.canary import abort_service
+from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.tables import Tables
+from tests.sim.checkers.releases import ReleaseChecker, version_of
+from tests.sim.checkers.stacks import StackChecker
+from tests.sim.checkers.updates import UpdateChecker
+from tests.sim.cluster.operator_services import with_release
+from tests.trace.support import stacks
+from tests.trace.support.canaries import MANUAL
+from tests.trace.support.stacks import CRASHING, after, db, deploy, job, run, service, shop
+from tests.trace.support.stage import Stage
+from tests.trace.support.users import call
+
+NEEDS_API = (after("web", "api", Condition.HEALTHY),)
+
+
+def start(check: Callable[[Sequence[Change], Tables], None]) -> Stage:
+    stage = Stage()
+    stage.store.subscribe(lambda changes: check(changes, stage.store.tables))
+    stage.register("n1")
+    return stage
+
+
+def test_dependency_fails_later_in_the_command_that_releases_its_dependent() -> None:
+    command: list[Change] = []
+    stage = start(lambda changes, _: command.extend(changes))
+    deploy(stage, service("api"), service("web"), dependencies=NEEDS_API)
+    command.clear()
+    stage.deploy(shop(service("api"), service("web", 2), dependencies=NEEDS_API))
+    released = list(command)
+    stage.report(stage.task("api.1"), TaskState.FAILED, "crashed")
+    problems: list[str] = []
+    StackChecker(problems.append).applied(command, stage.store.tables)
+    assert not problems
+    StackChecker(problems.append).applied(released, stage.store.tables)
+    assert problems == ["web is released before api is healthy"]
+
+
+def test_dependent_of_a_job_that_was_restored_without_a_run() -> None:
+    stage = start(StackChecker(pytest.fail).applied)
+    order = (after("web", "migrate", Condition.COMPLETED),)
+    deploy(stage, job(), service("web"), dependencies=order)
+    for version in range(2, 12):
+        deploy(stage, job(version), service("web", CRASHING), dependencies=order)
+    assert stage.service("migrate").latest_run is None
+    deploy(stage, job(), service("web", 2), dependencies=order)
+    assert stacks.commands(stage, "web") == {"2"}
+
+
+def test_rollback_takes_a_service_out_of_a_watch_while_its_dependency_is_down() -> None:
+    stage = start(StackChecker(pytest.fail).applied)
+    for version in (1, CRASHING, 3):
+        deploy(stage, service("api"), service("web", version), dependencies=NEEDS_API)
+    stage.report(stage.task("api.1"), TaskState.FAILED, "crashed")
+    stacks.roll_back(stage, 2)
+
+
+def test_update_is_released_without_a_slot_that_has_no_node() -> None:
+    checker = ReleaseChecker(pytest.fail)
+    specs = [with_release(service("web", replicas=2), name) for name in "abc"]
+    checker.steps = {version_of(spec): step for step, spec in enumerate(specs)}
+    checker.requested = set(checker.steps)
+    stage = start(checker.applied)
+    deploy(stage, specs[0])
+    stage.deploy(shop(specs[1]))
+    stage.settle()
+    stage.set_availability("n1", Availability.PAUSE)
+    run(stage)
+    assert stacks.stack_update(stage).state is UpdateState.COMPLETED
+    deploy(stage, specs[2])
+    stacks.roll_back(stage)
+    assert stage.service().spec.task == specs[1].task
+
+
+def test_version_is_rolled_back_while_a_deploy_that_repeats_it_is_in_flight() -> None:
+    checker = ReleaseChecker(pytest.fail)
+    good, bad = (with_release(service("web", n), str(n)) for n in (1, CRASHING))
+    checker.steps = {version_of(good): 0, version_of(bad): 0}
+    checker.requested = set(checker.steps)
+    stage = start(checker.applied)
+    deploy(stage, good)
+    stage.deploy(shop(bad))
+    checker.in_flight = {version_of(bad)}
+    run(stage)
+    assert stage.service().is_rolled_back
+    stage.deploy(shop(bad))
+
+
+def test_canary_is_aborted_while_the_stable_task_of_its_slot_is_down() -> None:
+    stage = start(UpdateChecker(pytest.fail, is_calm=True).applied)
+    deploy(stage, service("web", canary=MANUAL, rollback=stacks.START_FIRST))
+    stable = stage.task("web.1")
+    deploy(stage, service("web", 2, canary=MANUAL, rollback=stacks.START_FIRST))
+    stage.report(stable, TaskState.FAILED, "crashed")
+    stage.settle()
+    call(stage, abort_service, AbortServiceRequest(request_id="r", ref="web"))
+    run(stage, stalled=("web",))
+    assert not stacks.commands(stage, "web")
+
+
+def test_job_is_stopped_at_the_deadline_of_a_drain() -> None:
+    stage = start(UpdateChecker(pytest.fail, is_calm=True).applied)
+    stage.create(job())
+    stage.run()
+    assert stacks.commands(stage, "migrate")
+    stage.set_availability("n1", Availability.DRAIN)
+    stage.advance(86_400.0)
+    assert not stacks.commands(stage, "migrate")
+
+
+def test_update_pauses_because_the_storage_of_a_replaced_one_is_taken() -> None:
+    stage = start(UpdateChecker(pytest.fail).applied)
+    deploy(stage, db(1, mounts=()))
+    stage.accepts_new_storage = True
+    deploy(stage, db(CRASHING))
+    deploy(stage, db(CRASHING, mounts=()), db(2, "heir"))
+    assert stacks.stack_update(stage).state is UpdateState.PAUSED
