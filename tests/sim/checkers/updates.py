@@ -92,6 +92,8 @@ class UpdateChecker:
     _releases: dict[str, Release] = field(default_factory=dict)
     _stack_specs: dict[str, list[ServiceSpec]] = field(default_factory=dict)
     """Every spec that a stack's services have had, by stack ID."""
+    _numbered_specs: dict[tuple[str, int], ServiceSpec] = field(default_factory=dict)
+    """The specs of revisions by service name and number, which outlive the service."""
     _given_up: set[str] = field(default_factory=set)
     _successors: set[str] = field(default_factory=set)
     _just_stopped: set[TaskId] = field(default_factory=set)
@@ -188,6 +190,7 @@ class UpdateChecker:
                 self._nodes[row.id] = row
             case Revision():
                 self._revisions[row.id] = row
+                self._numbered_specs[row.spec.name, row.number] = row.spec
                 if is_gone:
                     del self._revisions[row.id]
 
@@ -466,11 +469,12 @@ class UpdateChecker:
     def _check_rollback(self, new: Service, status: UpdateStatus, context: str) -> None:
         """Check that a rollback restores a whole earlier spec, and keeps that spec's tasks."""
         base = self._revision(new, status.base_revision)
+        # A release may have removed the service, with its revisions, and created it again.
+        spec = base.spec if base else self._numbered_specs.get((new.name, status.base_revision))
+        if spec is None or replace(spec, replicas=new.spec.replicas) != new.spec:
+            self.fail(f"{context}: the spec is not that of revision {status.base_revision}")
         if base is None:
-            self.fail(f"{context}: revision {status.base_revision} not found")
             return
-        if replace(base.spec, replicas=new.spec.replicas) != new.spec:
-            self.fail(f"{context}: the spec is not that of revision {base.number}")
         alive = [
             task
             for task in self._tasks.get(new.id, {}).values()
