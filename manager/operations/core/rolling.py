@@ -73,5 +73,5 @@ def is_overdue(step: Step[Any], timeout_ns: int, since_ns: int = 0) -> bool:
 
     It counts from the instant `since_ns`, or by default from the start of the phase.
     """
-    elapsed_ns = step.tx.now_ns - since_ns if since_ns else step.elapsed_ns
+    elapsed_ns = step.measure_since(since_ns) if since_ns else step.elapsed_ns
     return min(elapsed_ns, step.leader.leading_ns) >= timeout_ns

@@ -15,6 +15,7 @@ from skep.domain.rows.operations import Operation, OperationClaim, OperationPhas
 from skep.domain.tasktext import Text, join_text
 from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.operations.core import claims
@@ -84,7 +85,11 @@ class Step(Generic[S]):
     @property
     def elapsed_ns(self) -> int:
         """The time spent in the current phase, since its claims were last granted."""
-        return self.tx.now_ns - self.operation.phase_started_at_ns
+        return self.measure_since(self.operation.phase_started_at_ns)
+
+    def measure_since(self, since_ns: int) -> int:
+        """Return the nanoseconds since a timestamp, without the jumps of the leader's clock."""
+        return read_timeline(self.tx).measure(since_ns, self.tx.now_ns)
 
     def update(self, **changes: Any) -> None:
         """Change fields of the kind's state."""

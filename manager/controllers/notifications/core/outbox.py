@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Cluster
 from skep.explain.text import format_utc, printable, short_id
 from skep.manager.controllers.notifications.core.conditions import CHANGES_LIMIT, Condition, State
 from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.pause import is_cluster_paused
 
@@ -104,9 +105,9 @@ def discard_stale(tx: Transaction) -> None:
 
     In a restored cluster, the incidents and pending messages describe the old cluster.
     """
-    is_idle = not list_recipients(tx)
+    is_idle, timeline = not list_recipients(tx), read_timeline(tx)
     for notification in tx.all(Notification):
-        if is_idle or tx.now_ns - notification.created_at_ns > RETRY_PERIOD_NS:
+        if is_idle or timeline.measure(notification.created_at_ns, tx.now_ns) > RETRY_PERIOD_NS:
             abandon(tx, notification, notification.pending)
     for incident in tx.all(Incident)[:CHANGES_LIMIT] if is_idle else ():
         tx.remove(Incident, incident.id)

@@ -36,6 +36,11 @@ class Timeline:
                 due_ns += jump.to_ns - skipped_from_ns
         return due_ns
 
+    def measure(self, since_ns: int, until_ns: int) -> int:
+        """Return the nanoseconds that have elapsed between two timestamps."""
+        overlaps = (min(jump.to_ns, until_ns) - max(jump.from_ns, since_ns) for jump in self.jumps)
+        return until_ns - since_ns - sum(max(overlap, 0) for overlap in overlaps)
+
 
 def read_timeline(view: View) -> Timeline:
     """Return the timeline of a view's timestamps."""

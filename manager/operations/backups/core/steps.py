@@ -149,7 +149,7 @@ def wait_until_ready(
     step.update(blocked_at_ns=step.state.blocked_at_ns or step.tx.now_ns)
     step.wait(problem.wait)
     limit_ns = READY_LIMIT_NS + _keep_awake(step, copy)
-    return str(problem) if step.tx.now_ns - step.state.blocked_at_ns >= limit_ns else ""
+    return str(problem) if step.measure_since(step.state.blocked_at_ns) >= limit_ns else ""
 
 
 def start(

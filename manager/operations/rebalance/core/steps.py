@@ -86,7 +86,8 @@ def is_proven(snapshot: Snapshot, new: Task) -> bool:
     if not is_running(new) or silent_ns is None:
         return False
     ready_at_ns = max(new.healthy_at_ns or snapshot.now_ns, new.ready_changed_at_ns)
-    return snapshot.now_ns - silent_ns >= ready_at_ns + snapshot.spec.update.monitor_ns
+    proven_at_ns = snapshot.timeline.add(ready_at_ns, snapshot.spec.update.monitor_ns)
+    return snapshot.now_ns - silent_ns >= proven_at_ns
 
 
 def is_stopping(tx: Transaction, move: TaskMove) -> bool:
@@ -96,7 +97,7 @@ def is_stopping(tx: Transaction, move: TaskMove) -> bool:
     if service is None or task is None:
         return False
     snapshot = read_snapshot(tx, service, tx.now_ns)
-    deadline_ns = move.finished_at_ns + snapshot.stop_bound_ns(task)
+    deadline_ns = snapshot.timeline.add(move.finished_at_ns, snapshot.stop_bound_ns(task))
     return snapshot.is_alive(task) and snapshot.now_ns < deadline_ns
 
 
@@ -109,7 +110,8 @@ def _find_failure(view: View, snapshot: Snapshot, new: Task) -> Text:
     if new.is_terminal or (new.node_id is None and new.status.error):
         return "its replacement failed: " + (new.status.error or new.status.state.value)
     timeout_ns = snapshot.start_bound_ns(new) + policy.healthy_deadline_ns + policy.monitor_ns
-    if not is_running(new) and snapshot.now_ns >= new.created_at_ns + timeout_ns:
+    deadline_ns = snapshot.timeline.add(new.created_at_ns, timeout_ns)
+    if not is_running(new) and snapshot.now_ns >= deadline_ns:
         error = f"its replacement was not ready within {format_duration(timeout_ns)}"
         return error + " (" + describe_delay(new.status) + ")" if new.status.is_unready else error
     return ""

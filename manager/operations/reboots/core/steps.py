@@ -31,6 +31,7 @@ from skep.explain.operations import describe_wait
 from skep.explain.text import format_duration, join_names, printable
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import principal_of
+from skep.manager.database.store.core.timeline import read_timeline
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.core import claims, rolling
 from skep.manager.operations.core.step import Step
@@ -218,7 +219,7 @@ def _find_unschedulable(tx: Transaction, remaining: list[Task]) -> Task | None:
     for service_id in dict.fromkeys(task.service_id for task in remaining):
         for task in tx.tasks_of_service(service_id):
             is_pending = task.is_wanted and task.node_id is None and bool(task.status.error)
-            is_old = tx.now_ns - task.created_at_ns >= UNSCHEDULABLE_NS
+            is_old = read_timeline(tx).measure(task.created_at_ns, tx.now_ns) >= UNSCHEDULABLE_NS
             if is_pending and is_old and (service_id, task.slot) in slots:
                 return task
     return None

@@ -734,10 +734,10 @@ def _is_stable(
         # The task may be serving clients, whose writes a revert would discard.
         return False
     if tasks and all(task.status.is_available for task in tasks):
-        return all(now_ns - (task.healthy_at_ns or now_ns) >= MONITOR_NS for task in tasks)
+        return all(step.measure_since(task.healthy_at_ns or now_ns) >= MONITOR_NS for task in tasks)
     if failed:
         last = max(failed, key=lambda task: task.finished_at_ns or 0)
-        has_given_up = not tasks and now_ns - (last.finished_at_ns or 0) >= MONITOR_NS
+        has_given_up = not tasks and step.measure_since(last.finished_at_ns or 0) >= MONITOR_NS
         if has_given_up or sum(task.slot == last.slot for task in failed) >= FAILURES_LIMIT:
             raise failed_precondition(
                 f"{last.name} failed with the restored data: " + last.status.error

@@ -15,6 +15,8 @@ from skep.domain.rows.notifications import (
     NotificationChannel,
     NotificationStatus,
 )
+from skep.domain.rows.objects import Cluster
+from skep.domain.rows.positions import ClockJump
 from skep.domain.rows.users import User, UserRole
 from skep.manager.controllers.notifications.core import outbox
 from skep.manager.database.store.core.tables import KINDS, Tables
@@ -103,3 +105,13 @@ def test_outbox_is_bounded_in_size_and_age() -> None:
     outbox.enqueue(tx, Notification(id="new", title=""), [])
     assert tx.count(Notification) == outbox.NOTIFICATIONS_LIMIT
     assert [row.id for row in tx.all(Notification) if row.abandoned] == ["1"]
+
+
+def test_clock_jump_does_not_end_the_retries() -> None:
+    tables, jump = Tables(), ClockJump(from_ns=1, to_ns=2 * outbox.RETRY_PERIOD_NS)
+    tables.put(Cluster(id="c", clock_jumps=(jump,)))
+    tables.put(NotificationChannel(id="hook", kind="webhook"))
+    tables.put(Notification(id="down", title="", pending=("hook",)))
+    tx = Transaction(tables, jump.to_ns)
+    outbox.discard_stale(tx)
+    assert outbox.find_next(tx, "hook") is not None

@@ -26,6 +26,7 @@ def test_period_is_extended_by_the_jumps_in_it(
 ) -> None:
     timeline = Timeline((ClockJump(from_ns=10, to_ns=100), ClockJump(from_ns=110, to_ns=200)))
     assert timeline.add(since_ns, duration_ns) == due_ns
+    assert timeline.measure(since_ns, due_ns) == duration_ns
 
 
 def test_only_the_latest_real_jumps_are_recorded() -> None:
