@@ -116,7 +116,7 @@ def check_target(view: View, stack: Stack, target: StackRevision) -> None:
             continue
         raise failed_precondition(
             f"revision {target.number} declares a version of {spec.name} that {problem}; choose "
-            "another revision, deploy that version again, or restore each of the other services: "
+            "another revision, deploy that version again, or roll the other services back: "
             f"skep service rollback SERVICE --to {target.number}"
         )
 
