@@ -32,6 +32,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.volumes.writers import previous_writers
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.support.ledger import build_ledger
 from tests.trace.support.events import stage
@@ -269,6 +270,17 @@ def test_an_existing_heir_keeps_the_locations_of_additional_slots(stage: Stage) 
     assert list_slots() == [1, 2, 3]
     stage.deploy(shop(wiki(mounts=(first, second))), prune=True)
     assert list_slots() == [1, 2, 3]
+
+
+def test_an_heir_waits_for_a_predecessor_that_is_between_two_tasks(stage: Stage) -> None:
+    """A rollback gives up a failed task before the orchestrator creates the next one."""
+    deploy(stage, db(1))
+    stage.deploy(shop(db(1, "postgres")), prune=True)
+    stage.settle()
+    tx, old = Transaction(stage.store.tables, stage.clock.wall()), stage.task("db.1")
+    failed = replace(old.status, state=TaskState.FAILED)
+    tx.update(replace(old, desired_state=DesiredState.SHUTDOWN, status=failed))
+    assert previous_writers(tx, stage.service("postgres"))
 
 
 def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:

@@ -44,11 +44,11 @@ def previous_writers(view: View, service: Service, *, include_lost: bool = True)
 
 
 def _list_blockers(view: View, old: Service) -> list[Task]:
-    """Return the tasks of a predecessor that may run now or later."""
+    """Return the tasks of a predecessor that may run, or be followed by one that does."""
     if old.is_removing:
         return [task for task, _ in _live_tasks(view, old)]
     tasks = view.tasks_of_service(old.id)
-    return [task for task in tasks if not task.is_terminal or (task.is_wanted and not task.run)]
+    return [task for task in tasks if not (task.is_terminal and task.run)]
 
 
 def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[Task]:
