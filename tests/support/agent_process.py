@@ -67,6 +67,8 @@ class AgentProcess:
                 [sys.executable, "-m", "skep.worker.main", "--config", str(self._config)],
                 stdout=subprocess.DEVNULL,
                 stderr=log,
+                # Linux divides CPU time between sessions, and each node of a test cluster has one.
+                start_new_session=True,
             )
 
     def stop(self, signum: signal.Signals) -> int:

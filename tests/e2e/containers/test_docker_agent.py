@@ -66,6 +66,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
         settings = {"managers": [listener.address], "node_id": NODE_ID, "docker": docker.url}
         with agent_process(tmp_path, **settings) as agent:
             agent.start()
+            await until("registered", lambda: leader.has_session)
             for name in ("t1", "t2"):
                 await until(name, functools.partial(leader.is_in, name, TaskState.RUNNING))
             assert leader.stored[TaskId("t1")].reason is TaskReason.HEALTHY
