@@ -1,7 +1,8 @@
 """Random sequences in which a volume moves between two services, while releases overlap and fail.
 
 Users request only rising versions for the volume's writer, and never confirm a downgrade. So the
-volume must never have two writers, or an older writer than before.
+volume must never have two writers, or an older writer than before. Only the replicas of one service
+may share it, if that service had several when it let them start.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from skep.domain.messages.control import (
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import Port, ServiceSpec
+from skep.domain.spec.service import Port, RestartPolicy, ServiceSpec
 from skep.errors import CallError, Rejected
 from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.api.control.core.lifecycle import take_down_stack
@@ -75,6 +76,9 @@ class Run:
         ]
         self._has_canary, self._has_port = rng.random() < 0.4, rng.random() < 0.3
         self._versions = {name: 10 for name in NAMES if name != "b" or rng.random() < 0.5}
+        self._is_scaled = seed % 4 == 3
+        self._replicas = 2 if self._is_scaled else 1
+        self._released: set[str] = set()
         self._holder, self._written, self._requested = "a", 0, 10
         edges = [(edge.service, edge.on, edge.is_restarted) for edge in self._edges]
         self.log = [f"dependencies {edges}, canary {self._has_canary}, port {self._has_port}"]
@@ -110,6 +114,13 @@ class Run:
         self._holder, self._requested = holder, versions[holder]
         if name != "web" and rng.random() < 0.6:
             versions.pop(name, None)
+        if self._is_scaled:
+            self._replicas = rng.choice((0, 1, 1, 2))
+            # The orchestrator sees a crash and the deploy in the same pass.
+            for task in self._list_running():
+                if task.name == f"{holder}.1" and rng.random() < 0.5:
+                    self.log.append(f"crash of {task.name}")
+                    self._stage.report(task, TaskState.FAILED, "crashed")
         self._deploy(versions, prune=rng.random() < 0.7, keep_on_failure=rng.random() < 0.15)
 
     def hotfix(self, _: str, version: int) -> None:
@@ -164,6 +175,8 @@ class Run:
 
     def _make(self, name: str) -> ServiceSpec:
         settings: dict[str, Any] = {"mounts": (DATA,) if name == self._holder else ()}
+        if name == self._holder and self._is_scaled:
+            settings |= {"replicas": self._replicas, "restart": RestartPolicy(delay_ns=0)}
         if name == self._holder and self._has_port:
             settings["ports"] = (_PORT,)
         if name == "web" and self._has_canary:
@@ -171,7 +184,8 @@ class Run:
         return db(self._versions[name], name, **settings)
 
     def _deploy(self, names: Collection[str], **options: bool) -> None:
-        specs = (f"{n}={self._versions[n]}{'+data' * (n == self._holder)}" for n in names)
+        data = f"+data*{self._replicas}"
+        specs = (f"{n}={self._versions[n]}{data * (n == self._holder)}" for n in names)
         self.log.append(" ".join(("deploy", *specs, *filter(options.get, options))))
         edges = tuple(edge for edge in self._edges if edge.service in names and edge.on in names)
         self._stage.accepts_new_storage = True
@@ -185,12 +199,23 @@ class Run:
         while self._stage.step("allocator"):
             pass
         for _ in range(rounds):
-            self._stage.settle()
+            self._settle()
             while self._stage.work(behave):
-                self._stage.settle()
-                writers = [task.name for task in self._list_running() if self._has_volume(task)]
-                assert len(writers) <= 1, f"two writers: {writers}"
+                self._settle()
             self._stage.advance(6)
+            self._settle()
+
+    def _settle(self) -> None:
+        """Let the managers decide, and check the tasks that run or may start at any moment."""
+        self._stage.settle()
+        tables = self._stage.store.tables
+        writers = [task for task in tables.all(Task) if _may_run(task) and self._has_volume(task)]
+        for new in (task for task in writers if task.id not in self._released):
+            has_replicas = self._stage.service(new.service_name).spec.replicas > 1
+            for old in (task for task in writers if task is not new):
+                is_peer = has_replicas and old.service_id == new.service_id and old.slot != new.slot
+                assert is_peer, f"two writers: {new.name} may start next to {old.name}"
+        self._released.update(task.id for task in writers)
 
     def _behave(self, task: Task, state: TaskState | None) -> TaskState | None:
         if state not in (TaskState.READY, TaskState.RUNNING):
@@ -200,7 +225,8 @@ class Run:
             return TaskState.REJECTED
         if state is TaskState.READY:
             return state
-        if self._has_volume(task):
+        # Replicas are updated one at a time, so their versions alternate.
+        if self._has_volume(task) and not self._is_scaled:
             assert version >= self._written, f"{task.name} runs {version} after {self._written}"
             self._written = version
         return TaskState.FAILED if version % 10 == _CRASHING else state
@@ -212,6 +238,11 @@ class Run:
     def _has_volume(self, task: Task) -> bool:
         spec = spec_of(self._stage.store.tables, task.service_id, task.revision)
         return spec is not None and bool(spec.task.run.mounts)
+
+
+def _may_run(task: Task) -> bool:
+    is_due = task.desired_state is DesiredState.RUNNING and not task.is_terminal
+    return is_due or task.status.state is TaskState.RUNNING
 
 
 def find_violation(seed: int) -> str:

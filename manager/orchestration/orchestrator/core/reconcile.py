@@ -169,7 +169,7 @@ def _reconcile_canary(snapshot: Snapshot, stable: Track, canary: Track, plan: Pl
 def _reconcile_dependent(snapshot: Snapshot, membership: Membership, plan: Plan) -> Plan:
     """Reconcile a dependent in each instance. Only the primary instances take part in updates."""
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
-    _remove_surplus(slots, desired_slots(snapshot, slots), plan)
+    snapshot = _remove_surplus(snapshot, slots, desired_slots(snapshot, slots), plan)
     tracks = following.split_instances(snapshot, membership)
     primary, *others = following.follow_owners(snapshot, membership, tracks, plan)
     for track in others:
@@ -212,7 +212,7 @@ def _await_owners(
 def _reconcile_track(track: Track, plan: Plan) -> Plan:
     snapshot, slots, desired = track.snapshot, track.slots, track.desired
     retained = desired.retained
-    _remove_surplus(slots, desired, plan)
+    snapshot = _remove_surplus(snapshot, slots, desired, plan)
     _create_missing(snapshot, desired, plan)
     step = (
         UpdateStep(stop_held_slots(snapshot, retained, plan))
@@ -291,13 +291,16 @@ def _is_settled(
 # ------------------------------------------------------------------------ slot membership
 
 
-def _remove_surplus(slots: Mapping[int, Slot], desired: DesiredSlots, plan: Plan) -> None:
-    """Remove the slots that the service shouldn't have."""
+def _remove_surplus(
+    snapshot: Snapshot, slots: Mapping[int, Slot], desired: DesiredSlots, plan: Plan
+) -> Snapshot:
+    """Remove the slots that the service shouldn't have, and return a snapshot that lists them."""
     for number, reason in desired.surplus.items():
         for task in slots[number].tasks:
             # Make a separate decision for each task, oldest first. If they do not all fit into the
             # transaction, the slot keeps its latest task until the next pass.
             plan.decide().stop(task, reason, remove=True)
+    return dataclasses.replace(snapshot, surplus=desired.surplus) if desired.surplus else snapshot
 
 
 def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> None:

@@ -7,7 +7,7 @@ service's progress.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import SECOND_NS, NodeId, TaskId
@@ -140,6 +140,8 @@ class Snapshot:
     """Returns the snapshot of another member of the group."""
     instances: Mapping[int, Instance] = field(default_factory=dict)
     """For a dependent, the instance of each slot to which new tasks are bound."""
+    surplus: Container[int] = ()
+    """The slots that this pass removes."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid.
@@ -366,8 +368,10 @@ class Snapshot:
     def _removed_writers(self) -> Sequence[Task]:
         """Tasks in removed slots whose data may be taken over by another slot."""
         is_single = is_single_replica(self.spec)
-        removed = (task for task in self.tasks if task.desired_state is DesiredState.REMOVE)
-        return [task for task in removed if is_single or task.volumes]
+        tasks = (task for task in self.tasks if is_single or task.volumes)
+        return [
+            t for t in tasks if t.desired_state is DesiredState.REMOVE or t.slot in self.surplus
+        ]
 
     def must_await_exit(self, blocker: Task) -> bool:
         """Return whether a new task must wait for this blocker without a timeout."""
