@@ -23,6 +23,7 @@ from skep.domain.spec.service import (
     Fencing,
     Port,
     Resources,
+    RestartPolicy,
     ServiceMode,
     ServiceSpec,
     StackSpec,
@@ -47,6 +48,7 @@ from tests.trace.support.stacks import (
     deploy,
     exists,
     run,
+    scale,
     service,
     shop,
     stack_update,
@@ -89,6 +91,20 @@ def test_a_drain_waits_for_the_old_task_however_long_it_takes(
     )
     run(stage)
     assert [task.id for task in running(stage, "db")] == [new.id]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_the_last_replica_waits_for_a_slot_that_the_same_pass_removes(
+    stage: Stage, version: int
+) -> None:
+    build = partial(db, mounts=(BIND,), restart=RestartPolicy(delay_ns=0))
+    deploy(stage, build(1, replicas=2))
+    stage.report(stage.task("db.1"), TaskState.FAILED, "crashed")
+    stage.deploy(shop(build(version)))
+    stage.settle()
+    assert stage.task("db.1").desired_state is DesiredState.READY
+    run(stage)
+    assert [task.name for task in running(stage, "db")] == ["db.1"]
 
 
 def test_a_new_service_waits_for_a_removed_writer(stage: Stage) -> None:
@@ -281,6 +297,25 @@ def test_an_heir_waits_for_a_predecessor_that_is_between_two_tasks(stage: Stage)
     failed = replace(old.status, state=TaskState.FAILED)
     tx.update(replace(old, desired_state=DesiredState.SHUTDOWN, status=failed))
     assert previous_writers(tx, stage.service("postgres"))
+
+
+@pytest.mark.parametrize("is_anonymous", [False, True])
+def test_a_predecessor_without_tasks_does_not_start_next_to_its_heir(
+    stage: Stage, is_anonymous: bool
+) -> None:
+    build = partial(db, 1, mounts=() if is_anonymous else (DATA,))
+    if is_anonymous:
+        with_retained_volume(stage, 1)
+    else:
+        deploy(stage, build(replicas=0))
+    stage.deploy(shop(build("postgres")), prune=True)
+    stage.settle()
+    scale(stage, 1, "db")
+    stage.settle()
+    states = [stage.task(name).desired_state for name in ("db.1", "postgres.1")]
+    assert states == [DesiredState.READY, DesiredState.RUNNING]
+    run(stage)
+    assert [task.name for task in running(stage, "db", "postgres")] == ["postgres.1"]
 
 
 def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:

@@ -99,7 +99,12 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
                         and not _has_written(view, service, spec)
                     )
                 has_volume = any(name in retained for _, name in task.volumes)
-                inherits_volumes = other_service.is_removing and (
+                # An heir does not wait for a predecessor that has no tasks.
+                is_ahead = (
+                    other_service.name in service.heirs
+                    and task.desired_state is not DesiredState.READY
+                )
+                inherits_volumes = (other_service.is_removing or is_ahead) and (
                     other_service.name in volume_owners
                     or (
                         bool(task.volumes)
