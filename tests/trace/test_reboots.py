@@ -335,8 +335,11 @@ def test_waits_for_a_running_job(stage: Stage) -> None:
     assert describe_status(run(stage)).startswith("waiting for jobs until")
 
 
-def test_removed_node_stops_the_reboot(stage: Stage) -> None:
+@pytest.mark.parametrize("has_rejoined", [False, True])
+def test_removed_node_stops_the_reboot(stage: Stage, has_rejoined: bool) -> None:
     start(stage, "n1", "n2")
     run(stage)
     stage.store.commit(lambda tx: tx.remove(Node, "n1"))
+    if has_rejoined:
+        stage.register("n1")
     assert describe_status(run(stage)) == "n1 was removed from the cluster"

@@ -49,7 +49,8 @@ def advance(step: Step[Reboot]) -> None:
     """Take the next step, if one is due."""
     target = step.state.pending[0]
     node = step.tx.get(Node, target.id)
-    if node is None:
+    # A node that has joined again since the last step has lost its order.
+    if node is None or (step.phase is OperationPhase.REBOOTING and node.reboot is None):
         fail(step, f"{target.name} was removed from the cluster")
     else:
         _STEPS[step.phase](step, node)
