@@ -209,7 +209,8 @@ class DataOperator:
         for view in await self._client.volumes.list():
             for copy in view.volume.ledger.diverged:
                 await self._copy_live_data(view.volume.name, copy)
-            if view.volume.ledger.losses:
+            # A restore may resolve the loss after the listing.
+            with contextlib.suppress(FailedPrecondition):
                 await self._accept_loss(view.volume)
 
     async def _accept_loss(self, volume: Volume) -> None:

@@ -13,11 +13,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from skep.client import ClientError, connect
+from skep.client import ClientError, FailedPrecondition, connect
 from skep.domain import fencing
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.operations import Operation, OperationPriority
 from tests.sim.cluster import groups
 from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
 from tests.sim.cluster.database_stacks import STOP_AFTER_S
@@ -132,6 +133,7 @@ async def _lose_machine(stage: Stage, nemesis: Nemesis) -> None:
 async def _repair(stage: Stage) -> None:
     """Activate all nodes, give up the data of removed nodes, and let all operations end."""
     cluster, client = stage.cluster, stage.client
+    await asyncio.gather(*stage.requests)
     await storms.wait_for_nodes(cluster)
     # A process may outlive SIGKILL for a while, and its volumes cannot be recovered until then.
     await stage.world.eventually(
@@ -145,7 +147,22 @@ async def _repair(stage: Stage) -> None:
             await client.nodes.update(worker.name, availability=Availability.ACTIVE)
         await DataOperator(cluster, client).accept_losses()
         if not is_last:
-            await wait_for_operations(cluster, ENDED_WITHIN_S)
+            await _end_operations(stage)
+
+
+async def _end_operations(stage: Stage) -> None:
+    """Wait for all operations, and cancel the maintenance that is stalled or queued behind that.
+
+    It would otherwise continue after the repair, and could leave a node drained.
+    """
+    await wait_for_operations(stage.cluster, ENDED_WITHIN_S)
+    rows = (row for row in read_tables(stage.cluster).all(Operation) if not row.is_finished)
+    stalled = [row for row in rows if row.priority is OperationPriority.NORMAL]
+    for row in sorted(stalled, key=lambda row: -row.created_at_ns):
+        with contextlib.suppress(FailedPrecondition):
+            await stage.client.operations.cancel(row.id)
+    if stalled:
+        await wait_for_operations(stage.cluster, ENDED_WITHIN_S)
 
 
 def _has_strays(cluster: SimCluster) -> bool:

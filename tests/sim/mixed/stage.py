@@ -25,6 +25,7 @@ class Stage:
         scene: The model of operations. Every workload needs it, because any volume may be moved.
         patch: Patches that last until the end of the run.
         until: The virtual time at which the storm ends.
+        requests: Requests that run in the background, and must return before the repair.
     """
 
     client: Cluster
@@ -34,6 +35,7 @@ class Stage:
         self.scene = Scene(cluster, is_calm=False)
         self.scene.machines.is_foreign = lambda name: not name.startswith(f"{STACK}_")
         self.until = 0.0
+        self.requests: list[asyncio.Task[None]] = []
         self._barrier = asyncio.Barrier(workloads + 1)
 
     async def pause(self) -> None:

@@ -203,7 +203,7 @@ async def run_operations(stage: Stage) -> None:
     """Start and cancel operations of every kind, on nodes that all workloads use."""
     client, scene, rng = await stage.boot(), stage.scene, stage.world.rng("operations")
     await write(stage.cluster, lambda tx: tx.create(DESTINATION))
-    has_groups, requests = rng.random() < 0.5, list[asyncio.Task[None]]()
+    has_groups, requests = rng.random() < 0.5, stage.requests
     for home in sorted({target.node for target in TARGETS}):
         scene.specs |= build_specs(home, has_groups=has_groups)
     await scene.deploy(scene.specs)
@@ -215,7 +215,6 @@ async def run_operations(stage: Stage) -> None:
         requests.append(scene.spawn(request_operation(scene, len(requests))))
 
     await stage.repeat(act, rng, rng.choice((1.0, 3.0)))
-    await asyncio.gather(*requests)
     await _wait_for_none(stage, lambda: [*filter(None, [scene.find_leftover()])])
 
 
