@@ -109,6 +109,7 @@ SCENARIOS = {
     "claims": "tests.sim.scenarios.claims:claims",
     "operation-storm": "tests.sim.scenarios.operation_storm:operation_storm",
     "empty-recovery": "tests.sim.scenarios.operation_storm:empty_recovery",
+    "restore-after-removal": "tests.sim.scenarios.operation_storm:restore_after_removal",
     "moves": "tests.sim.scenarios.moves:moves",
     "move-storm": "tests.sim.scenarios.moves:move_storm",
     "reboots": "tests.sim.scenarios.reboots:reboots",

@@ -251,6 +251,7 @@ STEPS = (
     "no-retain-restore",
     "stranded-restore",
     "empty-recovery",
+    "restore-after-removal",
     "handovers",
     "stable-addresses",
     "overlapping-monitors",

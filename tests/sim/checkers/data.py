@@ -110,6 +110,10 @@ class DataChecker:
         """
         self._lost_at[machine] = self._now
 
+    def note_replaced(self, volume: str) -> None:
+        """Record that the operator has put a backup or an archive in the place of a lost volume."""
+        self._given_up_at[volume] = self._now
+
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Track a command that is applied for the first time."""
         for change in changes:

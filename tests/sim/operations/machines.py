@@ -248,6 +248,9 @@ class Machines:
         is_reported = any(row.name == volume and row.ledger.losses for row in rows)
         if volume in self.homes and (is_reported or not self.list_current_copies(volume)):
             generations |= self.homes[volume].generations
+        if volume in self.homes and is_reported:
+            self._cluster.checker.data.note_replaced(volume)
+        generations.discard(_INCOMPLETE)
         generations.add(generation)
 
     def _run_job(self, worker: Worker, job: Job, stdin: AsyncIterator[bytes]) -> Outputs:

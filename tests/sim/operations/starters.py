@@ -63,8 +63,13 @@ async def back_up_all(scene: Scene) -> None:
 
 
 def _list_users(scene: Scene, volume: str) -> set[str]:
-    """Return the machines on which the first replica of a volume's service runs."""
-    return {row.machine for row in scene.list_processes(volume) if row.task.slot == 1}
+    """Return the machines on which the first replica of a volume's service runs.
+
+    A process on a lost machine does not count if the operator has given up its data.
+    """
+    data = scene.cluster.checker.data
+    first = (row for row in scene.list_processes(volume) if row.task.slot == 1)
+    return {row.machine for row in first if not data.is_given_up(row, row.mounts[0].directory)}
 
 
 async def _move(scene: Scene, target: Target) -> Started:

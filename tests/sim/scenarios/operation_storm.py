@@ -14,8 +14,8 @@ from skep.domain.messages.restores import RecoveryAction
 from skep.domain.rows.nodes import Availability
 from tests.sim.cluster.cluster import MANAGERS, calm_workers, make_nemesis
 from tests.sim.environment.world import World
-from tests.sim.operations.scene import INCOMING, TARGETS, Scene, open_scene
-from tests.sim.operations.starters import back_up_all, get_starter, list_kinds
+from tests.sim.operations.scene import DUMPED, FILES, INCOMING, TARGETS, Scene, open_scene
+from tests.sim.operations.starters import MOVE, RESTORE, back_up_all, get_starter, list_kinds
 from tests.sim.scenarios.claims import wait_for_operations
 
 STORM_S = 45.0
@@ -45,16 +45,43 @@ async def operation_storm(world: World) -> None:
 
 
 async def empty_recovery(world: World) -> None:
-    """Remove a node with a volume, and start empty although it has returned with the files."""
+    """Remove a node during a restore, and start empty although it has returned with the files."""
     async with open_scene(world) as scene:
-        cluster, client = scene.cluster, scene.client
-        cluster.isolate(INCOMING.node)
-        await asyncio.sleep(OUTAGE_S)
-        await client.nodes.remove(INCOMING.node, force=True)
+        client, machines = scene.client, scene.machines
+        await back_up_all(scene)
+        await client.restores.start(DUMPED.volume)
+        await world.eventually(
+            "the volume awaits its dump",
+            lambda: not machines.list_current_copies(DUMPED.volume),
+            within_s=OUTAGE_S,
+        )
+        await _remove_node(scene, DUMPED.node)
+        await wait_for_operations(scene.cluster, OUTAGE_S)
         world.network.heal_all()
         await asyncio.sleep(OUTAGE_S)
-        await client.restores.recover(INCOMING.volume, RecoveryAction.EMPTY, node=INCOMING.node)
+        for target in (DUMPED, FILES):
+            await client.restores.recover(target.volume, RecoveryAction.EMPTY, node=target.node)
         await scene.settle()
+
+
+async def restore_after_removal(world: World) -> None:
+    """Restore a lost volume and move it, while its old task still writes on a removed node."""
+    async with open_scene(world) as scene:
+        client = scene.client
+        await back_up_all(scene)
+        await _remove_node(scene, INCOMING.node)
+        scene.watch(await RESTORE.start(scene, INCOMING))
+        await asyncio.sleep(OUTAGE_S)
+        scene.watch(move := await MOVE.start(scene, INCOMING))
+        await client.operations.wait(move.operation.id)
+        world.network.heal_all()
+        await scene.settle()
+
+
+async def _remove_node(scene: Scene, name: str) -> None:
+    scene.cluster.isolate(name)
+    await asyncio.sleep(OUTAGE_S)
+    await scene.client.nodes.remove(name, force=True)
 
 
 async def request_operation(scene: Scene, number: int) -> None:
