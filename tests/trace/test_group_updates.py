@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
@@ -247,6 +248,18 @@ def test_update_reaches_a_failing_slot_while_the_budget_protects_the_others(stag
         stage.advance(1)
         stage.work(keep_old_owners_down)
     assert versions(stage, "vpn") == [2, 2]
+
+
+@pytest.mark.parametrize("protected", ["vpn", "app"])
+def test_update_reaches_an_instance_that_lost_its_dependent(stage: Stage, protected: str) -> None:
+    unchecked = with_value(app(replicas=3, restart=NEVER), "task.run.health", None)
+    specs = vpn(replicas=3, update=STOP_FIRST), unchecked
+    deploy(stage, *(replace(s, disruption_budget=ONE) if s.name == protected else s for s in specs))
+    update(stage, vpn(2))
+    stage.settle()
+    stage.fail("app.3")
+    assert watch(stage) == 2
+    assert versions(stage, "vpn") == [2, 2, 2]
 
 
 def test_update_fails_if_a_slot_will_not_get_its_new_owner(stage: Stage) -> None:

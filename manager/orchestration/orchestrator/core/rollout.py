@@ -255,18 +255,16 @@ class _Rollout:
         stop-first, up to `parallelism` serving slots are also prepared in advance, including the
         `preparing` slots that already are. They keep serving until their turn.
         """
-        down: list[Slot] = []
-        serving: list[Slot] = []
-        leaving: list[Slot] = []
-        for slot in outdated:
-            is_unfit = _unfit_reason(self._snapshot, slot) is not None
-            (leaving if is_unfit else serving if slot.is_serving else down).append(slot)
+        leaving = [slot for slot in outdated if _unfit_reason(self._snapshot, slot)]
+        staying = [slot for slot in outdated if not _unfit_reason(self._snapshot, slot)]
         # The budget may keep an unready task until the slots without a running task are restored.
-        down.sort(key=lambda slot: is_live(slot.current))
-        serving.sort(key=lambda slot: slot.is_complete)
+        down = sorted((s for s in staying if not s.is_serving), key=lambda s: is_live(s.current))
+        serving = sorted((s for s in staying if s.is_serving), key=lambda s: s.is_complete)
         if effective_order(self._snapshot, self._status.policy) is UpdateOrder.START_FIRST:
             return [*down, *serving, *leaving][: max(free - preparing, 0)]
-        ahead = serving[: max((self._status.policy.parallelism or _UNLIMITED) - preparing, 0)]
+        limit = (self._status.policy.parallelism or _UNLIMITED) - preparing
+        # A budget may block the prepared slots until an incomplete instance has been replaced.
+        ahead = [slot for rank, slot in enumerate(serving) if rank < limit or not slot.is_complete]
         return (down if serving or preparing else [*down, *leaving])[:free] + ahead
 
     def hand_over(self, free: int) -> set[int]:
