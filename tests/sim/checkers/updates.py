@@ -402,8 +402,8 @@ class UpdateChecker:
         or if its constraints exclude the node that has its data.
         """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
-        if not tasks[-1].status.is_up and not all(map(self._serves, tasks[-1].owner_task_ids)):
-            return True  # It is waiting for an owner.
+        if self._awaits_owner(service, tasks):
+            return True
         if service.id in self._members and tasks[-1].node_id is None:
             return True  # Another member may not fit.
         if tasks[-1].pinned_node_id is not None:
@@ -433,6 +433,20 @@ class UpdateChecker:
                 task.node_id == placed[-1] and not task.is_terminal
                 for task in self._tasks[service.id].values()
             )
+        )
+
+    def _awaits_owner(self, service: Service, tasks: Sequence[Task]) -> bool:
+        """Return whether a slot waits for its owner to serve, or to be replaced by an update."""
+        is_empty, last = not any(task.is_wanted for task in tasks), tasks[-1]
+        if (is_empty or not last.status.is_up) and not all(map(self._serves, last.owner_task_ids)):
+            return True
+        return is_empty and self._has_updating_owner(service)
+
+    def _has_updating_owner(self, service: Service) -> bool:
+        return any(
+            (row.update is not None and row.update.state.is_active) or self._has_updating_owner(row)
+            for row in self._services.values()
+            if row.name in owners_of(service.spec)
         )
 
     def _serves(self, task_id: TaskId) -> bool:
