@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from skep.domain.messages.control import AbortServiceRequest
+from skep.domain.messages.control import AbortServiceRequest, WatchAction
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -14,12 +14,15 @@ from skep.domain.spec.order import Condition
 from skep.manager.api.control.core.canary import abort_service
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
+from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.releases import ReleaseChecker, version_of
 from tests.sim.checkers.stacks import StackChecker
 from tests.sim.checkers.updates import UpdateChecker
 from tests.sim.cluster.operator_services import with_release
 from tests.trace.support import stacks
 from tests.trace.support.canaries import MANUAL
+from tests.trace.support.groups import app, vpn
+from tests.trace.support.members import set_status
 from tests.trace.support.stacks import CRASHING, after, db, deploy, job, run, service, shop
 from tests.trace.support.stage import Stage
 from tests.trace.support.users import call
@@ -109,6 +112,20 @@ def test_canary_is_aborted_while_the_stable_task_of_its_slot_is_down() -> None:
     call(stage, abort_service, AbortServiceRequest(request_id="r", ref="web"))
     run(stage, stalled=("web",))
     assert not stacks.commands(stage, "web")
+
+
+def test_owner_is_replaced_in_the_command_that_reports_it_unhealthy() -> None:
+    stage = Stage(plane="kernel")
+    stage.register("n1")
+    deploy(stage, vpn(), app())
+    stage.set_availability("n1", Availability.DRAIN)
+    serving = stage.task("vpn.1")
+    set_status(stage, serving, is_healthy=False)
+    stage.settle()
+    stopped = stage.tasks("vpn")[0]
+    assert not stopped.is_wanted
+    change = Change(version=1, action=WatchAction.UPDATE, row=stopped, old=serving)
+    InstanceChecker(pytest.fail, (), ()).applied([change], stage.store.tables)
 
 
 def test_job_is_stopped_at_the_deadline_of_a_drain() -> None:

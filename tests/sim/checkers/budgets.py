@@ -244,4 +244,5 @@ def _was_known_available(change: Change, tables: Tables) -> bool:
         return False
     node = tables.get(Node, new.node_id or "")
     is_available = old.is_available and replace(new, desired_state=old.desired_state).is_available
+    is_available &= old.lost_at_ns is None
     return is_available and node is not None and node.state is NodeState.READY

@@ -51,8 +51,10 @@ class InstanceChecker:
     def _check_stop(self, old: Task, tables: Tables, changes: Sequence[Change]) -> None:
         service, new = tables.get(Service, old.service_id), tables.get(Task, old.id)
         group = None if service is None else group_of(tables, service)
-        if service is None or new is None or group is None or not new.status.is_up:
+        if service is None or new is None or group is None:
             return
+        if not new.status.may_be_available:
+            return  # The command also contains the report that it no longer serves.
         owners = (tables.get(Task, task_id) for task_id in old.owner_task_ids)
         if not all(owner and owner.is_wanted and owner.status.is_up for owner in owners):
             return  # It follows an owner, whose own stop is checked.
