@@ -71,6 +71,8 @@ CALL_DEADLINE_S = 8.0
 SERVICES_LIMIT = 4
 POLL_INTERVAL_S = 1.0
 UNSUPPORTED_HANDOVERS = ("during the unfinished handover", "cannot split, merge or swap storage")
+# Another workload may be moving a task's volume, and numbered services have a default budget.
+PROTECTED_TASKS = ("while its slot is held", "may cost its cluster the quorum")
 
 IN_PROGRESS = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 PAUSED = (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
@@ -393,8 +395,7 @@ class Operator:
         if own := [task.id for task in listed.tasks if not self.is_foreign(task.service_name)]:
             task_id = self._rng.choice(own)
             request_id = caller.ids.new_id()
-            # Another workload may be moving or backing up the task's volume.
-            with contextlib.suppress(NotFound), self._unless_rejected("while its slot is held"):
+            with contextlib.suppress(NotFound), self._unless_rejected(*PROTECTED_TASKS):
                 if is_restart:
                     restart = RestartTaskRequest(request_id=request_id, ref=task_id)
                     await self._call_until_definite(caller, "RestartTask", restart, Task)
@@ -407,7 +408,8 @@ class Operator:
         previous = sorted(name for name in self.wanted if name.startswith(STACK))
         retained = [self.wanted[name] for name in previous if self._rng.random() < 0.5]
         retained = [spec for spec in retained if self._has_all(spec)]
-        services = (*retained, self._new_spec(f"{STACK}_"))
+        new = self._new_spec(f"{STACK}_")
+        services = (*(old for old in retained if not self._stack.may_wait_for(old, new)), new)
         services = await self.storage.give_stack(caller, STACK, services)
         request = DeployStackRequest(
             request_id=caller.ids.new_id(),

@@ -6,7 +6,7 @@ and leaves the traces of runs without a rollback unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from skep.domain.messages.control import DeployStackResponse
 from skep.domain.rows.objects import Service
@@ -28,6 +28,7 @@ class StackModel:
         self._history = history
         self._pruned: dict[str, ServiceSpec] = {}
         self._acknowledged_revisions: dict[str, int] = {}
+        self._written: list[ServiceSpec] = []
         self._rollbacks_applied = 0
         self._recreations_applied = 0
 
@@ -51,14 +52,26 @@ class StackModel:
         """Return the services that a deploy dropped, but paused before removing."""
         return [name for name in self._history.list_unpruned(STACK) if name not in self._wanted]
 
+    def may_wait_for(self, old: ServiceSpec, new: ServiceSpec) -> bool:
+        """Return whether a deploy of both specs may delay `old` until `new` has taken over.
+
+        A rollback may have given the service an earlier volume or alias. This model cannot predict
+        such a deploy, because it expects each spec to apply at once.
+        """
+        taken = _list_transferable(new) - _list_transferable(old)
+        earlier = (spec for spec in self._written if spec.name == old.name)
+        return any(taken & _list_transferable(spec) for spec in earlier)
+
     def record_write(self, service: Service) -> None:
         """Record an acknowledged write, which overrides earlier rollbacks of the service."""
         self._acknowledged_revisions[service.name] = service.revision
+        self._written.append(service.spec)
 
-    def record_deploy(self, specs: Iterable[ServiceSpec], response: DeployStackResponse) -> None:
+    def record_deploy(self, specs: Sequence[ServiceSpec], response: DeployStackResponse) -> None:
         """Record an acknowledged deploy, which overrides earlier rollbacks of the stack."""
         self.sync(before=response.stack.revision)
         previous = self._pruned | {name: self._wanted.pop(name) for name in self._members()}
+        self._written += specs
         self._wanted.update((spec.name, spec) for spec in specs)
         self._pruned = {name: spec for name, spec in previous.items() if name not in self._wanted}
         for name in response.created:
@@ -99,3 +112,9 @@ class StackModel:
     def _list_recreated(self) -> list[tuple[int, ServiceSpec]]:
         own = [item for item in self._history.recreated if item[1].name.startswith(f"{STACK}_")]
         return own[self._recreations_applied :]
+
+
+def _list_transferable(spec: ServiceSpec) -> set[str]:
+    """Return a spec's volumes, and its networks, on which all services have the same alias."""
+    volumes = {mount.source for mount in spec.task.run.mounts}
+    return volumes | {use.network for use in spec.task.networks}

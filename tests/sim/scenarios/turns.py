@@ -102,9 +102,7 @@ async def change_jobs(world: World, caller: Caller, until: float) -> None:
         with suppress(FailedPrecondition):
             await _change_one(rng, caller, rng.choice(SPECS), number)
     for node in ("w1", "w2"):
-        await call_until_definite(
-            caller, "UpdateNode", _availability(f"end-{node}", node, drain=False), Node
-        )
+        await _set_availability(caller, f"end-{node}", node, drain=False)
 
 
 async def interfere(
@@ -154,14 +152,14 @@ async def _change_one(rng: Random, caller: Caller, spec: ServiceSpec, number: in
             await call_until_definite(caller, "RollbackService", rollback)
         case "node":
             node = rng.choice(("w1", "w2"))
-            change = _availability(request_id, node, drain=rng.random() < 0.5)
-            with suppress(NotFound):  # The node may not have registered yet.
-                await call_until_definite(caller, "UpdateNode", change, Node)
+            await _set_availability(caller, request_id, node, drain=rng.random() < 0.5)
 
 
-def _availability(request_id: str, node: str, *, drain: bool) -> UpdateNodeRequest:
+async def _set_availability(caller: Caller, request_id: str, node: str, *, drain: bool) -> None:
     availability = Availability.DRAIN if drain else Availability.ACTIVE
-    return UpdateNodeRequest(request_id=request_id, ref=node, availability=availability)
+    request = UpdateNodeRequest(request_id=request_id, ref=node, availability=availability)
+    with suppress(NotFound):  # The node has not registered yet, or has been removed.
+        await call_until_definite(caller, "UpdateNode", request, Node)
 
 
 def _are_done(cluster: SimCluster) -> bool:
