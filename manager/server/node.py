@@ -122,6 +122,7 @@ class ManagerNode:
         barrier = ReadBarrier(env, self.store, self.leader)
         self._authorizer.sync_with_leader = partial(barrier.wait, after_write=True)
         self._authorizer.has_leader = lambda: self.leader.address is not None
+        self.endpoints.has_leader = self._is_leader_reachable
         self._audit = AuditLog(env, self.store, self.leader)
         self._authorizer.on_denied = self._audit.record_denial
         self._authorizer.on_unknown_node = self.components.record_unknown_node
@@ -233,6 +234,10 @@ class ManagerNode:
                 self.components.accepts_datagrams = True
             except OSError as error:
                 log.warning("heartbeats=%s failed to listen for datagrams why=%s", address, error)
+
+    def _is_leader_reachable(self) -> bool:
+        # A follower that cannot win a pre-vote never forgets its last leader.
+        return self.leader.node_id not in (None, *self._list_unreachable_managers())
 
     def _list_unreachable_managers(self) -> frozenset[str]:
         lost = {id_ for id_, peer in self.raft.progress().items() if not peer.is_reachable}

@@ -57,6 +57,9 @@ METHOD = "skep.v1.Endpoints/Follow"
 # Maximum interval between messages to a subscriber, so that silence indicates a broken connection.
 KEEPALIVE_S = 2.0
 POLL_PERIOD_S = 0.05
+# Longer than an election. A manager that still has no leader may be cut off from the others, so it
+# ends its streams, and the netproxies try another manager.
+LEADERLESS_LIMIT_S = 5.0
 # The first change after an idle period is sent immediately, and further changes within this
 # interval are batched. During a deployment, a cluster changes hundreds of times per second.
 COALESCE_S = 0.01
@@ -97,6 +100,7 @@ class _Subscriber:
     address: str = ""
     boot_id: str = ""
     errors_logged_at: float = -math.inf
+    ends_at: float = math.inf
     paths: PathReport = NO_FAILURES
     suspects: PathSuspects = field(default_factory=PathSuspects)
     is_behind_nat: bool = False
@@ -142,6 +146,7 @@ class EndpointServer:
     Attributes:
         on_progress: Called when a netproxy's applied version or errors change, or when it
             disconnects.
+        has_leader: Returns whether this manager leads, or is connected to its leader.
     """
 
     def __init__(self, env: Env, store: CommittedRows, cluster_id: ClusterId) -> None:
@@ -161,6 +166,7 @@ class EndpointServer:
         self._suspects = PathSuspects()
         self.feed = EndpointFeed()
         self.on_progress: Callable[[], None] = lambda: None
+        self.has_leader: Callable[[], bool] = lambda: True
 
     def start(self) -> None:
         """Start watching the store from its current state."""
@@ -324,6 +330,8 @@ class EndpointServer:
         await self._catch_up()
         applied = header.applied_version
         if not self._store.contains(header.position):
+            if not self.has_leader():
+                raise CallError(Code.UNAVAILABLE, "this manager is behind, and has no leader")
             applied = 0
             self._reverts.check_foreign(self._store.tables, header, self._env.now())
         subscriber = _Subscriber(header.node_id, header.instance_id, stream, applied, applied)
@@ -366,8 +374,18 @@ class EndpointServer:
             await self._env.clock.sleep(POLL_PERIOD_S)
         self._has_caught_up = True
 
+    def _check_leader(self, subscriber: _Subscriber) -> None:
+        """Raise CallError once a stream has been served for too long without a leader."""
+        if self.has_leader():
+            subscriber.ends_at = math.inf
+            return
+        subscriber.ends_at = min(subscriber.ends_at, self._env.now() + LEADERLESS_LIMIT_S)
+        if self._env.now() >= subscriber.ends_at:
+            raise CallError(Code.UNAVAILABLE, "this manager has no leader")
+
     async def _write(self, subscriber: _Subscriber, reader: asyncio.Task[None]) -> None:
         while not reader.done():
+            self._check_leader(subscriber)
             self._reject_duplicate(*subscriber.key, subscriber.address, subscriber.boot_id)
             self._reverts.check_not_ahead(self._store.tables, subscriber.node_id)
             subscriber.wake.clear()

@@ -37,6 +37,7 @@ from skep.errors import CallError, Code, StreamBroken
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.endpoints.core.errors import ERRORS_LIMIT, OVERFLOW, limit_errors
+from skep.manager.orchestration.endpoints.core.reverts import REGISTRATION_S
 from skep.manager.orchestration.endpoints.service import (
     COALESCE_S,
     NODE_STREAMS_LIMIT,
@@ -250,6 +251,26 @@ def test_manager_that_starts_without_quorum_sends_no_endpoints() -> None:
         second, _ = open_stream(env, server, "second")
         await asyncio.sleep(1.0)
         assert versions_sent(first) == versions_sent(second) == [1]
+
+    in_simulation(run)
+
+
+def test_manager_without_a_leader_never_replaces_newer_endpoints(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def run(env: Env) -> None:
+        store = FakeStore()
+        store.tables.put(node())
+        monkeypatch.setattr(store, "contains", lambda _: False)
+        server = EndpointServer(env, store, CLUSTER)
+        server.has_leader = lambda: False
+        server.start()
+        for _ in range(2):
+            stream, served = open_stream(env, server, "newer")
+            with pytest.raises(CallError):
+                await served
+            assert not versions_sent(stream)
+            await asyncio.sleep(2 * REGISTRATION_S)
 
     in_simulation(run)
 
