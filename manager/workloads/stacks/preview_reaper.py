@@ -77,7 +77,7 @@ class PreviewReaper(Reconciler):
             else:
                 await self._expire(stack)
         elif volume is not None and volume.is_expired:
-            if volume.lock or previews.find_expiry_blocker(self.store.tables, volume):
+            if previews.find_expiry_blocker(self.store.tables, volume):
                 self.requeue_after(key, RECHECK_S)
             else:
                 await self._remove(volume)

@@ -11,6 +11,7 @@ from skep.errors import invalid_field
 from skep.manager.database.rpc.errors import already_exists
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.volumes.copies import locked_reason
 from skep.manager.workloads.resources.core.checks import find_removal_blocker
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher
 from skep.manager.workloads.resources.core.volumes import describe_usage
@@ -99,9 +100,11 @@ def expire(tx: Transaction, stack: Stack) -> None:
 def find_expiry_blocker(view: View, volume: Volume) -> str:
     """Return why an expired volume cannot be removed yet, or "" if it can."""
     subject = f"volume {volume.name!r}"
-    return find_removal_blocker(
-        view, subject, VolumeMatcher(volume.name).is_used_by
-    ) or describe_usage(view, volume)
+    return (
+        locked_reason(volume)
+        or find_removal_blocker(view, subject, VolumeMatcher(volume.name).is_used_by)
+        or describe_usage(view, volume)
+    )
 
 
 def _volumes(view: View, stack: str) -> list[Volume]:

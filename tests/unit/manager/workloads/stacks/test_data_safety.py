@@ -9,6 +9,7 @@ import pytest
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.handovers import ServiceHandover, Successor
+from skep.domain.rows.holds import VolumeLock
 from skep.domain.rows.objects import AnonymousMount, Service, Volume
 from skep.domain.rows.releases import ReleaseKind
 from skep.domain.rows.stacks import Stack
@@ -298,6 +299,12 @@ def test_expired_volume_is_kept_while_a_service_mounts_it() -> None:
     volume = make_volume("shop_data", is_expired=True)
     assert lifecycle.find_expiry_blocker(begin(volume, make_service(OLD)), volume)
     assert not lifecycle.find_expiry_blocker(begin(volume), volume)
+
+
+def test_expired_volume_is_kept_while_an_operation_has_it() -> None:
+    lock = VolumeLock(operation_id="o", activity="moved")
+    volume = make_volume("shop_data", is_expired=True, lock=lock)
+    assert "is being moved" in lifecycle.find_expiry_blocker(begin(volume), volume)
 
 
 def test_stack_that_reuses_the_volume_of_a_preview_protects_it_from_later_previews() -> None:
