@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 
 import pytest
 
 from skep.domain.messages.control import AbortServiceRequest, WatchAction
 from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.manager.api.control.core.canary import abort_service
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
+from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.releases import ReleaseChecker, version_of
 from tests.sim.checkers.stacks import StackChecker
 from tests.sim.checkers.updates import UpdateChecker
 from tests.sim.cluster.operator_services import with_release
+from tests.sim.environment.world import SeedFailed, World, simulate
 from tests.trace.support import stacks
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.groups import app, vpn
@@ -126,6 +130,30 @@ def test_owner_is_replaced_in_the_command_that_reports_it_unhealthy() -> None:
     assert not stopped.is_wanted
     change = Change(version=1, action=WatchAction.UPDATE, row=stopped, old=serving)
     InstanceChecker(pytest.fail, (), ()).applied([change], stage.store.tables)
+
+
+@pytest.mark.parametrize("is_placed_first", [True, False])
+def test_node_changes_twice_in_the_command_that_places_a_task(is_placed_first: bool) -> None:
+    command: list[Change] = []
+    stage = start(lambda changes, _: command.extend(changes))
+    stage.settle()
+    command.clear()
+    stage.create(service("web"))
+    stage.settle()
+    placement = [change for change in command if isinstance(change.row, Task)]
+    command.clear()
+    stage.set_availability("n1", Availability.PAUSE)
+    if not is_placed_first:
+        command.clear()
+    stage.label("n1", disk="ssd")
+
+    async def check(world: World) -> None:
+        checker = ClusterChecker(world)
+        checker.applying("m1", 1, b"")
+        checker.applied("m1", 1, [*placement, *command], stage.store.tables)
+
+    with nullcontext() if is_placed_first else pytest.raises(SeedFailed, match="not schedulable"):
+        simulate("placement", check, 0)
 
 
 def test_job_is_stopped_at_the_deadline_of_a_drain() -> None:

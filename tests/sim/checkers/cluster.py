@@ -91,7 +91,7 @@ class ClusterChecker:
         self._elected_at: dict[int, float] = {}
         self._proposed_in: dict[bytes, int] = {}
         self._term = 0
-        self._nodes_before: dict[str, Node] = {}
+        self._nodes_before: list[Node] = []
         self._respecified: set[str] = set()
         self._up_or_lost: set[TaskId] = set()
         self._lost: set[TaskId] = set()
@@ -135,7 +135,7 @@ class ClusterChecker:
         self._term = self._proposed_in.get(self._history[index], 0)
         self._world.trace.note("store", f"{manager} applied {index} changes={len(changes)}")
         # A command contains the writes of several callers, each based on the previous writes.
-        self._nodes_before = {c.row.id: c.old for c in changes if isinstance(c.old, Node)}
+        self._nodes_before = [c.old for c in changes if isinstance(c.old, Node)]
         self._respecified = {
             c.row.id
             for c in changes
@@ -270,8 +270,7 @@ class ClusterChecker:
         self._release(task)
         node = tables.get(Node, task.node_id) if task.node_id is not None else None
         # One command may contain the removal, followed by the node's return.
-        before = None if node is None else self._nodes_before.get(node.id, node)
-        states = {row.state for row in (node, before) if row is not None}
+        states = {row.state for row in self._list_versions(node)} if node else set()
         is_in_contact = bool(states) and NodeState.DOWN not in states
         if task.status.state is TaskState.RUNNING and is_in_contact:
             self._fail(f"task={task.id} slot={task.name} was removed while running")
@@ -282,11 +281,10 @@ class ClusterChecker:
         # After a revert, rows are created for tasks that are already running, to stop them.
         if node is None or spec is None or (self.is_reverted and not task.is_wanted):
             return
-        before = self._nodes_before.get(node.id, node)
-        rows = (node, before)
+        rows = self._list_versions(node)
         if self._replaces_router(task, tables):
             # The ingress router keeps its slot on a drained or paused node.
-            rows = (replace(node, availability=Availability.ACTIVE), before)
+            rows = [replace(row, availability=Availability.ACTIVE) for row in rows]
         if not any(map(_is_schedulable, rows)):
             self._fail(f"{context}: placed on {node.name}, which is not schedulable")
         # One command may contain a placement, followed by a newer spec that does not apply to it.
@@ -303,6 +301,10 @@ class ClusterChecker:
         slots = {t.slot for t in service_tasks if _max_replicas_per_node(t, tables) == limit}
         if is_same_spec and limit is not None and len(slots | {task.slot}) > limit:
             self._fail(f"{context}: {node.name} has slots {sorted(slots)} (limit: {limit})")
+
+    def _list_versions(self, node: Node) -> list[Node]:
+        """Return every row that a node has had during the current command."""
+        return [node, *(row for row in self._nodes_before if row.id == node.id)]
 
     def _replaces_router(self, task: Task, tables: Tables) -> bool:
         service = tables.get(Service, task.service_id)
