@@ -15,6 +15,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec, UpdatePolicy
 from skep.manager.controllers.git.core.repositories import CommitStack
 from skep.manager.controllers.git.core.schedule import MAX_RETRY_S
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.following.status import evaluate_source
 from tests.sim.checkers.git import GitChecker, mark_of
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
@@ -75,8 +76,7 @@ class Team:
                 self.checker.manual_revision = response.stack.revision
             case "request":
                 self.checker.manual_revision = 0
-                self.checker.allowed[self.checker.marks[git.heads[self._name]]] += 1
-                await self._follow()
+                await write(self._cluster, self._request_deploy)
             case "outage" | "recovery":
                 git.error = "connection refused" if step == "outage" else ""
             case "wait":
@@ -85,15 +85,17 @@ class Team:
     async def start(self) -> None:
         """Push the first commit, follow the repository, and wait for the deploy."""
         self.push()
-        await self._follow()
+        await write(self._cluster, partial(self._git.follow, name=self._name))
         await self.wait_until_deployed()
 
     async def request_poll(self) -> None:
         """Call the webhook."""
         await write(self._cluster, partial(request_poll, name=self._name))
 
-    async def _follow(self) -> None:
-        await write(self._cluster, partial(self._git.follow, name=self._name))
+    def _request_deploy(self, tx: Transaction) -> None:
+        # A write that is repeated after a lost response is another request.
+        self.checker.allowed[self.checker.marks[self._git.heads[self._name]]] += 1
+        self._git.follow(tx, self._name)
 
     def check(self) -> None:
         """Check the leader's state."""
