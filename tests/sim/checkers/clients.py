@@ -2,7 +2,7 @@
 
 The client sends requests to every published port and virtual IP on every node that is shown as
 ready. It follows the machine's applied rules to the process that has each backend's address, and
-never consults the managers' records of tasks.
+never consults the managers' records of those backends.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from skep.domain.base import SECOND_NS, NetworkId, ServiceId
 from skep.domain.messages.control import GetRequest
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Network, Service
+from skep.domain.rows.objects import Network, Service, Task
 from skep.explain.state import describe_service
 from skep.manager.database.store.core.tables import View
 from skep.manager.server.node import ManagerNode
@@ -39,7 +39,7 @@ class _Server(NamedTuple):
 class _Machines:
     """The processes that exist at one instant."""
 
-    def __init__(self, workers: Sequence[Worker]) -> None:
+    def __init__(self, view: View, workers: Sequence[Worker]) -> None:
         servers = [_Server(w, assignment) for w in workers for assignment in w.host.assignments()]
         self.services = {server.assignment.task.service_id for server in servers}
         self.by_address: dict[tuple[NetworkId, str], list[_Server]] = {}
@@ -51,6 +51,8 @@ class _Machines:
             (server.worker.name, network_id)
             for (network_id, _), holders in self.by_address.items()
             for server in holders
+            # A node loses access to a network when the managers delete its last task there.
+            if view.get(Task, server.assignment.task.id) is not None
         }
         """The machines and networks on which a task could send a request."""
 
@@ -72,7 +74,8 @@ class ClientChecker:
         if leader is None or leader.control is None or now - self._checked_at < INTERVAL_S:
             return
         self._checked_at = now
-        view, machines = leader.store.tables, _Machines(workers)
+        view = leader.store.tables
+        machines = _Machines(view, workers)
         entrances = [w for w in workers if _is_shown_as_ready(view, w)]
         previous, self._wrong_since = self._wrong_since, {}
         for service in view.all(Service):
