@@ -24,6 +24,7 @@ from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_probl
 from tests.sim.cluster.database_stacks import STOP_AFTER_S
 from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.operator_data import DataOperator
+from tests.sim.cluster.watchdog import start_watchdog
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import Violation, World
 from tests.sim.mixed.features import track_features
@@ -89,6 +90,8 @@ async def _direct(stage: Stage, *, has_faults: bool) -> None:
     stage.until = world.now() + STORM_S
     await stage.pause()
     if has_faults:
+        for worker in cluster.workers:
+            start_watchdog(worker)
         nemesis = make_nemesis(cluster)
         storms.schedule_daemon_faults(cluster, nemesis)
         losing = asyncio.ensure_future(_lose_machine(stage, nemesis))
