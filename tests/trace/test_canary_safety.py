@@ -303,3 +303,20 @@ def test_failures_of_a_withdrawn_canary_are_not_the_next_baseline(retry: str) ->
     tally = dependents.set_baseline(second.analysis or CanaryAnalysis(), seen).dependents
     assert tally is not None
     assert tally.before == (bad if "later" in retry else good)
+
+
+def test_promoted_revision_is_not_proven_while_a_task_is_monitored() -> None:
+    stage = cluster()
+    for write, command in ((stage.create, "old"), (stage.update, "new")):
+        write(spec(command=(command,), replicas=2, canary=replace(BLUE_GREEN, keep_old_ns=0)))
+        wait(stage)
+    # The slot's stable task ends up newer than its canary.
+    for revision in (2, 1):
+        stage.restart_task(next(task.id for task in healthy(stage, revision) if task.slot == 1))
+        stage.run()
+        stage.advance(0.1)
+    promote(stage)
+    stage.run()
+    assert not status_of(stage).is_proven
+    wait(stage)
+    assert running(stage) == [2, 2]

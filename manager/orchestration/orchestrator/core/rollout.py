@@ -178,7 +178,8 @@ class _Rollout:
     def _is_proven(self) -> bool:
         """Return whether the first slots have passed their check, or else the monitor period."""
         is_late = any(u.phase is Phase.IN_FLIGHT and u.is_busy for u in self._updates)
-        is_monitored = any(update.is_monitored for update in self._updates)
+        # A revertible slot shows how long its task has been healthy only after it has reverted.
+        is_monitored = any(u.is_monitored or u.phase is Phase.REVERTIBLE for u in self._updates)
         has_passed = self._snapshot.has_health_test or not is_monitored
         return bool(self._select(Phase.DONE)) and has_passed and not is_late
 
