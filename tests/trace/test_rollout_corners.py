@@ -26,7 +26,9 @@ from skep.domain.spec.service import (
 from skep.manager.api.control.core import stacks
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.status import service_view
+from tests.trace.support import canaries
 from tests.trace.support.events import stage
+from tests.trace.support.members import set_status
 from tests.trace.support.stage import Behavior, Stage, run_sync, spec
 
 __all__ = ["stage"]
@@ -636,3 +638,25 @@ def test_previous_task_revision_is_retained_while_it_may_be_needed(
     retained = [row.number for row in stage.store.tables.revisions_of(stage.service().id)]
     assert added.revision == 1
     assert 1 in retained
+
+
+@pytest.mark.parametrize("fault", ["lost", "unready"])
+def test_rollback_does_not_return_to_a_task_that_cannot_serve(fault: str) -> None:
+    stage = canaries.cluster()
+    stage.create(spec(update=START_FIRST, rollback=START_FIRST))
+    canaries.wait(stage)
+    old = stage.task("web.1")
+    node = str(old.node_id)
+    stage.set_availability(node, Availability.PAUSE)
+    stage.update(spec(command=("new",), update=START_FIRST, rollback=START_FIRST))
+    stage.run()
+    assert canaries.running(stage) == [1, 2]
+    if fault == "lost":
+        stage.mark_down(node)
+    else:
+        set_status(stage, old, is_ready=False)
+    stage.settle()
+    stage.roll_back("web")
+    while stage.settle() or stage.work():
+        assert canaries.running(stage)
+    assert canaries.running(stage) == [1]

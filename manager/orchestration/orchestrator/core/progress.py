@@ -91,10 +91,9 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
     """Return a slot's progress in the update described by `status`."""
     target, current = snapshot.service.task_revision, slot.current
     if current.revision != target:
-        live = (task for task in slot.predecessors if task.is_wanted and not task.is_terminal)
-        # A canary task can be older than its slot's stable task without ever having served.
-        live = (task for task in live if snapshot.service.canary is None or may_serve(task))
-        if any(task.revision == target for task in live):
+        live = [t for t in slot.predecessors if t.revision == target and not t.is_terminal]
+        # Only a task that serves may displace one that does, or the stable task of a canary.
+        if any(may_serve(t) or not (slot.is_complete or snapshot.service.canary) for t in live):
             return SlotUpdate(slot, Phase.REVERTIBLE)
         # Leave a failed slot unchanged, since an old task may still be serving there.
         phase = Phase.FAILED if slot.number in status.failed_slots else Phase.OUTDATED
