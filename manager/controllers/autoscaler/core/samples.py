@@ -25,8 +25,10 @@ def read_samples(view: View, service: Service, reading: Reading, now_ns: int) ->
     assert policy is not None, service.id
     tasks = list(view.tasks_of_service(service.id, include_extra=True))
     if (target := cpu_target(service.spec)) is not None:
-        warm_at_ns = now_ns - policy.warmup_ns - int(PERIOD_S * SECOND_NS)
-        samples.append(_read_cpu(view, tasks, reading, target, warm_at_ns))
+        since_ns = now_ns - int(PERIOD_S * SECOND_NS)
+        cpu = _read_cpu(view, tasks, reading, target, since_ns - policy.warmup_ns)
+        is_partial = any(_may_have_left(task, since_ns) for task in tasks)
+        samples.append(cpu._replace(is_complete=False) if is_partial else cpu)
     if (target := policy.requests_per_second) is not None:
         problem = _find_router_problem(view, reading)
         problem = problem or ("" if any(map(is_running, tasks)) else NO_READY_TASK)
@@ -45,6 +47,12 @@ def sum_cpu(warm: Sequence[float], warming: Iterable[float]) -> float:
     return sum(warm) + sum(min(cpus, average) for cpus in warming)
 
 
+def _may_have_left(task: Task, since_ns: int) -> bool:
+    """Return whether a task that no longer serves may have had a part of the load since then."""
+    has_served = task.healthy_at_ns is not None and task.desired_state is not DesiredState.REMOVE
+    return has_served and not is_running(task) and task.updated_at_ns > since_ns
+
+
 def _read_cpu(
     view: View, tasks: Sequence[Task], reading: Reading, target: float, warm_at_ns: int
 ) -> Sample:
@@ -53,13 +61,15 @@ def _read_cpu(
     warming: list[float] = []
     for task in measured:
         (warm if (task.healthy_at_ns or 0) <= warm_at_ns else warming).append(reading.cpus[task.id])
-    slots = {task.slot for task in measured}
+    # A slot can have several serving tasks, as in a canary release.
+    missing = (t for t in tasks if t.is_wanted and t.is_available and t.id not in reading.cpus)
+    ids, slots = {task.id for task in missing}, {task.slot for task in measured}
     # A lost task may still be working, so its slot is unknown until a replacement reports.
     unknown = [
         task
         for task in tasks
         if task.node_id is not None
-        and not (task.is_terminal or task.slot in slots)
+        and (task.id in ids or not (task.is_terminal or task.slot in slots))
         and task.desired_state is not DesiredState.REMOVE
     ]
     silent = {
