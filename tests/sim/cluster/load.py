@@ -7,9 +7,10 @@ from collections import defaultdict
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.checks.autoscale import cpu_target
 from skep.domain.messages.execution import QueueJob
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Task
 from skep.errors import Rejected
 from tests.sim.cluster.cluster import SimCluster
+from tests.sim.cluster.lifecycle import read_tables
 
 TOO_FEW = "was scaled down below its load"
 STEP_S = 0.25
@@ -21,7 +22,7 @@ class Load:
     """Provides the workers' CPU counters and queue lengths. Create it before they boot.
 
     Attributes:
-        cpus: The CPUs that each service uses in total. Its processes share them evenly.
+        cpus: The CPUs that each service uses in total. Its serving tasks share them evenly.
         queues: The length of each queue, by URL. Other URLs cannot be read.
     """
 
@@ -44,15 +45,15 @@ class Load:
 
     def _step(self) -> None:
         workers, leader = self._cluster.workers, self._cluster.leader()
-        running = [row.task for worker in workers for row in worker.host.assignments()]
+        running = (row.task for worker in workers for row in worker.host.assignments())
+        loaded = (task for task in running if task.service_name in self.cpus)
+        rows = (read_tables(self._cluster).get(Task, task.id) for task in loaded)
+        # A lost task keeps working. One that is starting or has been told to stop gets no work.
+        serving = [task for task in rows if task and task.is_wanted and task.is_available]
         for name, cpus in self.cpus.items():
-            # Once a slot has a replacement, its previous process receives no more work.
-            tasks = sorted(
-                (t for t in running if t.service_name == name), key=lambda t: t.created_at_ns
-            )
-            by_slot = {task.slot: task for task in tasks}
-            for task in by_slot.values():
-                self._used_ns[task.id] += int(cpus / len(by_slot) * STEP_S * SECOND_NS)
+            tasks = [task for task in serving if task.service_name == name]
+            for task in tasks:
+                self._used_ns[task.id] += int(cpus / len(tasks) * STEP_S * SECOND_NS)
         for service in leader.store.tables.all(Service) if leader else ():
             self._check(service)
         self._cluster.world.after(STEP_S, self._step)
