@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.messages.control import AbortServiceRequest, WatchAction
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
+from skep.domain.spec.service import NetworkSpec, NetworkUse
 from skep.manager.api.control.core.canary import abort_service
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -20,16 +23,20 @@ from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.releases import ReleaseChecker, version_of
 from tests.sim.checkers.stacks import StackChecker
+from tests.sim.checkers.traffic import TrafficChecker
 from tests.sim.checkers.updates import UpdateChecker
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import SeedFailed, World, simulate
-from tests.trace.support import stacks
+from tests.trace.support import rebalancing, stacks
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.groups import app, vpn
 from tests.trace.support.members import set_status
+from tests.trace.support.rebalancing import stage
 from tests.trace.support.stacks import CRASHING, after, db, deploy, job, run, service, shop
 from tests.trace.support.stage import Stage
 from tests.trace.support.users import call
+
+__all__ = ["stage"]
 
 NEEDS_API = (after("web", "api", Condition.HEALTHY),)
 
@@ -154,6 +161,44 @@ def test_node_changes_twice_in_the_command_that_places_a_task(is_placed_first: b
 
     with nullcontext() if is_placed_first else pytest.raises(SeedFailed, match="not schedulable"):
         simulate("placement", check, 0)
+
+
+def test_task_exits_while_rebalancing_tries_its_replacement(stage: Stage) -> None:
+    checker = UpdateChecker(pytest.fail, is_calm=True)
+    stage.store.subscribe(lambda changes: checker.applied(changes, stage.store.tables))
+    deploy(stage, service("web", replicas=2))
+    stage.register("n2")
+    rebalancing.start(stage)
+    stage.run()
+    (new,) = stage.store.tables.tasks_of_node("n2")
+    assert new.is_extra
+    assert new.is_available
+    old = next(task for task in stage.tasks() if task.slot == new.slot and not task.is_extra)
+    stage.report(old, TaskState.FAILED, "crashed")
+    run(stage)
+    assert stacks.count_running(stage, "web") == 2
+
+
+def test_starting_task_reuses_an_address_while_only_a_canary_without_a_share_is_up() -> None:
+    checker = TrafficChecker(pytest.fail)
+    stage = start(lambda changes, tables: checker.applied(changes, tables, 0.0, 0))
+    stage.create_network(NetworkSpec(name="front"))
+    web = partial(
+        service, "web", canary=replace(MANUAL, share=0), networks=(NetworkUse(network="front"),)
+    )
+    stage.create(web(1))
+    run(stage)
+    old = stage.task("web.1")
+    stage.update(web(2))
+    run(stage)
+    stage.report(old, TaskState.FAILED, "crashed")
+    run(stage, stalled=("web",))
+    places = {(item.network_id, item.address) for item in old.attachments}
+    assert not places.isdisjoint(checker._left_places)
+    new = replace(stage.task("web.1"), attachments=old.attachments)
+    stage.store.commit(lambda tx: tx.update(new))
+    stage.report(new, TaskState.STARTING)
+    assert places.isdisjoint(checker._left_places)
 
 
 def test_job_is_stopped_at_the_deadline_of_a_drain() -> None:

@@ -96,6 +96,7 @@ class TrafficChecker:
                     self._service_names.update(map(str.lower, (row.name, *aliases)))
                     for task in tables.tasks_of_service(row.id):
                         self._track_task(task.id, tables, now, version)
+                    self._forget_reused_by_starting(row.id, tables)
                     for vip in row.vips:
                         # The address may have belonged to a task before.
                         self._left_places.pop((vip.network_id, vip.address), None)
@@ -138,7 +139,7 @@ class TrafficChecker:
 
         A readiness check prevents that, and published ports never lead to a starting task.
         """
-        tasks = list(tables.tasks_of_service(service_id))
+        tasks = [t for t in tables.tasks_of_service(service_id) if not is_withheld(tables, t)]
         for task in () if any(map(is_serving, tasks)) else tasks:
             is_resolved = task.status.is_ready or task.status.listening is Listening.AWAITED
             if task.is_wanted and task.status.state is TaskState.STARTING and is_resolved:

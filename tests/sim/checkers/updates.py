@@ -701,7 +701,8 @@ class UpdateChecker:
         rules = (size, status and (status.state, status.policy, status.started_at_ns))
         # The task of an aborted canary has lost its traffic, even if its slot has no other.
         retired = status.retired_revisions if status else ()
-        tasks = self._tasks.get(service_id, {}).values()
+        # An unproven replacement from rebalancing is discarded if its slot's task exits.
+        tasks = (task for task in self._tasks.get(service_id, {}).values() if not task.is_extra)
         staying = {task.slot for task in tasks if is_serving(task) and task.revision not in retired}
         # With too many slots, serving slots may be removed, depending on the spread.
         are_all_serving = len(staying) >= max(minimum, len(slots))
