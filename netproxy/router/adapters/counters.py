@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from skep.domain.base import ServiceId
 from skep.domain.ingress import PING_PORT
@@ -30,6 +31,13 @@ CHUNK_BYTES = 256 * 1024
 MIN_PERIOD_S, MAX_PERIOD_S, PERIOD_S_PER_SERIES = 1.0, 10.0, 0.002
 
 
+class _Assignment(NamedTuple):
+    """The latest buckets and, while some of them are moving, how to tell that they have moved."""
+
+    buckets: Mapping[str, Bucket]
+    is_applied: Callable[[], Awaitable[bool]] | None = None
+
+
 class RequestCounters:
     """The request counters of the router, which listens on one of `hosts` if `has_router`.
 
@@ -48,6 +56,7 @@ class RequestCounters:
         self._snapshot = snapshot
         self._on_limited = on_limited
         self._totals = RequestTotals(time.time())
+        self._assignment = _Assignment({})
         # Scrapes that are added out of order would look like a counter reset.
         self._lock = asyncio.Lock()
         self._scrapes: set[asyncio.Task[bool]] = set()
@@ -81,11 +90,25 @@ class RequestCounters:
             return RouterCounters()
         return self._totals.report_live(service_ids)
 
-    async def move_buckets(self, buckets: Mapping[str, Bucket]) -> None:
-        """Attribute further requests to `buckets`. Call this before the router applies a change."""
-        if buckets != self._totals.buckets:
+    async def move_buckets(
+        self, buckets: Mapping[str, Bucket], is_applied: Callable[[], Awaitable[bool]]
+    ) -> None:
+        """Attribute further requests to `buckets`. Call this before the router applies a change.
+
+        A bucket that changes its revision counts for neither until a scrape finds `is_applied`.
+        Otherwise, a canary would be credited with the stable revision's last responses.
+        """
+        if buckets != self._assignment.buckets:
             await self._refresh(MOVE_TIMEOUT_S)
-            self._totals.buckets = buckets
+            self._period_s = MIN_PERIOD_S
+            self._schedule()
+        self._totals.buckets = {
+            name: bucket
+            for name, bucket in buckets.items()
+            if name not in self._assignment.buckets or self._totals.buckets.get(name) == bucket
+        }
+        is_moving = self._totals.buckets != buckets
+        self._assignment = _Assignment(buckets, is_applied if is_moving else None)
         if self._timer is None:
             self._schedule()
 
@@ -119,12 +142,17 @@ class RequestCounters:
     async def _scrape(self) -> bool:
         async with self._lock:
             self._next, scrape = None, None
+            assignment, has_moved = self._assignment, False
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SCRAPE_TIMEOUT_S):
+                    has_moved = assignment.is_applied is not None and await assignment.is_applied()
                     for host in self._hosts:
                         scrape = scrape or await _fetch_metrics(host)
             if scrape is not None:
                 self._add(scrape)
+                if has_moved and assignment.buckets == self._assignment.buckets:
+                    self._totals.buckets = assignment.buckets
+                    self._assignment = _Assignment(assignment.buckets)
             self._schedule()
             return scrape is not None
 

@@ -14,6 +14,7 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from skep.domain.ingress import PING_PORT
@@ -267,7 +268,8 @@ class RouterServer:
                 listing = self._current()
                 last_sent = listing.applied_path
                 await self._load_parents(listing)
-                await self.counters.move_buckets(listing.buckets)
+                is_applied = partial(self._has_applied, listing.applied_path)
+                await self.counters.move_buckets(listing.buckets, is_applied)
                 return listing.responses[name]
             return b"OK" if name == "/_ping" else self._current().responses.get(name)
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -26,6 +27,7 @@ from tests.unit.netproxy.routing import (
     NETWORK,
     Web,
     routing,
+    send_requests,
     service,
 )
 
@@ -92,6 +94,40 @@ def test_split_preserves_sticky_sessions_and_survives_a_netproxy_restart(tmp_pat
             while (names := set(await visit(host))) != {"a", "b"}:
                 assert "" not in names
             server.close()
+        for task in tasks:
+            task.kill()
+
+    asyncio.run(scenario())
+
+
+def test_canary_is_not_credited_with_requests_from_before_the_reload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        tasks = [await Web().start() for _ in range(2)]
+        async with asyncio.timeout(LIMIT_S), routing(tmp_path, tasks[:1]) as (server, host):
+            move_buckets = server.counters.move_buckets
+            while not server._has_progress:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            await server.update(snapshot := sticky(tasks, ()))
+
+            async def count_canary() -> list[int]:
+                services = (await server.counters.read_live(snapshot.services)).services
+                return [c.requests for row in services for c in row.buckets if c.revision == 2]
+
+            async def delay_reload(*args: Any) -> None:
+                await move_buckets(*args)
+                await count_canary()
+                await send_requests(host, BUCKETS)
+
+            monkeypatch.setattr(server.counters, "move_buckets", delay_reload)
+            await server.update(sticky(tasks, range(5)))
+            while not (counts := await count_canary()):
+                pass
+            assert counts == [0] * 5
+            await send_requests(host, BUCKETS)
+            while await count_canary() != [1] * 5:
+                pass
         for task in tasks:
             task.kill()
 
