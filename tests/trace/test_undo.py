@@ -48,6 +48,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     CRASHING,
     DATA,
+    START_FIRST,
     TRIO,
     UNPULLABLE,
     after,
@@ -93,6 +94,11 @@ def abort(stage: Stage, name: str = "api") -> None:
 def promote(stage: Stage, name: str = "api") -> None:
     request = PromoteServiceRequest(request_id="r", ref=name)
     stage.store.commit(lambda tx: promote_service(tx, request))
+    run(stage)
+
+
+def take_down(stage: Stage) -> None:
+    operate(stage, take_down_stack)
     run(stage)
 
 
@@ -144,8 +150,7 @@ def test_explicit_target_cannot_release_a_canary(undecided: Stage, ending: str) 
     else:
         abort(undecided)
     if ending == "down":
-        operate(undecided, take_down_stack)
-        run(undecided)
+        take_down(undecided)
     for number in (2, 3):
         with pytest.raises(CallError, match="version of api that was aborted, or is not known"):
             roll_back(undecided, number)
@@ -155,8 +160,7 @@ def test_explicit_target_cannot_release_a_canary(undecided: Stage, ending: str) 
 
 def test_rollback_of_a_stack_that_is_down_does_not_release_its_canary(undecided: Stage) -> None:
     deploy(undecided, api(2), web(3))
-    operate(undecided, take_down_stack)
-    run(undecided)
+    take_down(undecided)
     with pytest.raises(CallError, match="version of api"):
         roll_back(undecided, 3)
     roll_back(undecided)
@@ -166,21 +170,79 @@ def test_rollback_of_a_stack_that_is_down_does_not_release_its_canary(undecided:
 def test_rollback_of_a_stack_that_is_down_does_not_apply_a_waiting_change(stage: Stage) -> None:
     for version, hotfix in ((1, 1), (2, 1), (2, 3)):
         deploy(stage, api(version), web(version), service("mail", hotfix), dependencies=NEEDS_API)
-    operate(stage, take_down_stack)
-    run(stage)
+    take_down(stage)
     roll_back(stage)
     assert serving(stage, "api", "web", "mail") == ["1", "1", "1"]
 
 
-def test_rollback_of_a_stack_that_is_down_gives_storage_no_second_writer(undecided: Stage) -> None:
-    deploy(undecided, api(2), web(1), db(1))
+@pytest.mark.parametrize(
+    "policy", [{}, {"canary": MANUAL, "update": START_FIRST}], ids=["rolling", "canary"]
+)
+def test_rollback_of_a_stack_that_is_down_gives_storage_no_second_writer(
+    stage: Stage, policy: dict[str, Any]
+) -> None:
+    deploy(stage, api(1), web(1), db(1, **policy))
     order = (after("db", "api", Condition.HEALTHY), after("new", "api", Condition.HEALTHY))
+    moved = db(2, mounts=(), **policy), db(2, "new")
     for hotfix in (1, 2):
-        deploy(undecided, api(3), web(hotfix), db(2, mounts=()), db(2, "new"), dependencies=order)
-    operate(undecided, take_down_stack)
-    run(undecided)
-    roll_back(undecided)
-    assert sum(bool(spec.task.run.mounts) for spec in undecided.stack().spec.services) == 1
+        deploy(stage, api(2), web(hotfix), *moved, dependencies=order)
+    take_down(stage)
+    with pytest.raises(CallError, match=r"new has taken over the storage of db.*--to 1$"):
+        roll_back(stage)
+    roll_back(stage, 1)
+    assert specified(stage) == {"api": 1, "web": 1, "db": 1}
+
+
+@pytest.mark.parametrize("is_redeployed", [False, True])
+def test_withdrawn_version_does_not_return_after_down(stage: Stage, is_redeployed: bool) -> None:
+    for version in (1, 2):
+        deploy(stage, service("api", version), web(version), watch_ns=0)
+    stage.roll_back("web")
+    take_down(stage)
+    if is_redeployed:
+        deploy(stage, service("api", 3), web(3))
+    roll_back(stage)
+    assert serving(stage) == ["2" if is_redeployed else "1", "1"]
+    assert all(row.predecessor for row in stage.store.tables.releases_of(stage.stack().id))
+
+
+def test_rollback_of_a_stack_that_is_down_keeps_an_earlier_hotfix(stage: Stage) -> None:
+    deploy(stage, service("api"), web(1))
+    for spec in (web(2), service("api", 3)):
+        stage.update(spec)
+        run(stage)
+    for expected in ("2", "1"):
+        take_down(stage)
+        roll_back(stage)
+        assert serving(stage) == ["1", expected]
+
+
+@pytest.mark.parametrize("ending", ["aborted", "replaced", "retired"])
+def test_service_rollback_cannot_release_a_canary(stage: Stage, ending: str) -> None:
+    stage.create(api(1, ports=(Port(target=80, published=80),)))
+    run(stage)
+    stage.update(api(2, ports=(Port(target=80, published=81),)))
+    run(stage)
+    if ending == "retired":
+        stage.create(web(1, ports=(Port(target=80, published=80),)))
+    if ending == "replaced":
+        stage.update(api(3, ports=(Port(target=80, published=81),)))
+    else:
+        abort(stage)
+    if ending == "retired":
+        stage.remove("web")
+        stage.roll_back("api")
+    with pytest.raises(CallError, match="revision 2 of service 'api' was aborted, or is not known"):
+        stage.roll_back("api", 2)
+
+
+def test_service_rollback_restores_any_promoted_version(undecided: Stage) -> None:
+    promote(undecided)
+    deploy(undecided, api(3), web(1))
+    promote(undecided)
+    for number in (1, 2, 3):
+        assert undecided.roll_back("api", number).spec == api(number)
+        run(undecided)
 
 
 def test_explicit_target_restores_a_canary_that_was_promoted_later(undecided: Stage) -> None:
@@ -822,8 +884,7 @@ def test_downgrade_of_an_update_needs_a_confirmation_while_the_stack_is_down(sta
         deploy(stage, db(1), web(version))
     stage.update(db(2))
     run(stage)
-    operate(stage, take_down_stack)
-    run(stage)
+    take_down(stage)
     with pytest.raises(CallError, match="use force"):
         stage.deploy(shop(), rollback=True, undo_from=2, reject_downgrade=True)
 

@@ -625,18 +625,14 @@ def retire_numbers(tx: Transaction, service: Service) -> None:
 
 def _evaluate_ending(old: Service, new: Service, *, is_rollback: bool) -> RevisionOutcome | None:
     """Return how a service's next revision ends its current one, or None if its rollout goes on."""
-    update, canary = old.update, old.canary
-    has_same_tasks = new.task_revision == old.task_revision
-    if canary is not None and canary.phase.keeps_stable and not has_same_tasks:
-        if is_rollback:
-            return RevisionOutcome.ABORTED
-        if canary.phase.is_undecided:
-            return RevisionOutcome.NEVER_PROMOTED
-        return RevisionOutcome.SUPERSEDED
+    update, phase = old.update, old.canary.phase if old.canary else None
     if update is None or not (update.state.is_active or update.state.is_paused):
         return RevisionOutcome.ROLLED_BACK if is_rollback else RevisionOutcome.SUPERSEDED
-    if has_same_tasks:
+    if new.task_revision == old.task_revision:
         return None
     if is_rollback:
-        return RevisionOutcome.ROLLED_BACK
+        is_canary = (phase and phase.keeps_stable) or old.task_revision in update.retired_revisions
+        return RevisionOutcome.ABORTED if is_canary else RevisionOutcome.ROLLED_BACK
+    if phase and phase.keeps_stable:
+        return RevisionOutcome.NEVER_PROMOTED if phase.is_undecided else RevisionOutcome.SUPERSEDED
     return RevisionOutcome.FAILED if update.state.is_paused else RevisionOutcome.REPLACED

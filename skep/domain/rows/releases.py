@@ -43,7 +43,7 @@ class SpecChange(Struct, frozen=True, kw_only=True):
 
 
 class Release(Object, frozen=True, kw_only=True):
-    """A release that is open, is being watched, or can still be undone."""
+    """A release that is open, is watched, can be undone, or has a spec that was taken down."""
 
     stack_id: StackId
     kind: ReleaseKind

@@ -18,7 +18,7 @@ from skep.domain.messages.control import (
     RollbackServiceRequest,
     UpdateServiceRequest,
 )
-from skep.domain.releases import with_preserved_fields
+from skep.domain.releases import is_same_version, with_preserved_fields
 from skep.domain.revisions import is_same_release
 from skep.domain.rows.backups import BackupSettings
 from skep.domain.rows.nodes import Node
@@ -70,6 +70,7 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
 from skep.manager.workloads.resources.core.stack_revisions import (
+    list_service_history,
     resolve_number,
 )
 from skep.manager.workloads.resources.core.volumes import with_drivers
@@ -77,6 +78,7 @@ from skep.manager.workloads.resources.core.writers import check_writers, with_st
 from skep.manager.workloads.stacks.core.docker_stacks import forget_service, write_spec
 from skep.manager.workloads.stacks.core.releases.opening import open_update
 from skep.manager.workloads.stacks.core.releases.progress import abort_canary
+from skep.manager.workloads.stacks.core.releases.undo import list_promoted
 
 NewId = Callable[[], str]
 
@@ -356,9 +358,9 @@ def rollback_service(
     """Roll a service back to the spec of an earlier revision.
 
     Raises:
-        CallError: The revision does not exist or matches the current spec, another service
-            publishes one of its ports, an object that it uses has been removed, or its project
-            files need a choice.
+        CallError: The revision does not exist, was never promoted or matches the current spec,
+            another service publishes one of its ports, an object that it uses has been removed, or
+            its project files need a choice.
     """
     service = find(tx, Service, request.ref)
     check_version(service, request.version)
@@ -419,6 +421,14 @@ def _find_rollback_target(tx: Transaction, service: Service, number: int | None)
             f"{', '.join(map(str, available))}",
             {"field": "revision"},
         )
+    if row.spec.canary.is_enabled and number != service.previous_revision:
+        history = list_service_history(tx, service)
+        promoted = list_promoted(tx, service.stack_id or "", service.name, history)
+        if not any(is_same_version(spec, row.spec) for spec in promoted):
+            raise failed_precondition(
+                f"revision {number} of service {service.name!r} was aborted, or is not known to "
+                "have been promoted; choose another revision, or deploy that version again"
+            )
     return row
 
 

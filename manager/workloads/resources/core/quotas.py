@@ -262,7 +262,9 @@ def check_quota(tx: Transaction, user: User, usage: Count) -> None:
         if isinstance(after, Service):
             pending = _count_pending_volumes(tx, before, after, user.quota.objects)
             new = new.plus(Count(objects=pending))
-        added = added.plus(new).plus(old, -1)
+        # A teardown must work at the limit. Its records replace revisions that are deleted later.
+        if before or not isinstance(after, Release) or after.is_open or after.predecessor:
+            added = added.plus(new).plus(old, -1)
         total = total.plus(new)
         if _find_charged_user(before) == user.id:
             total = total.plus(old, -1)

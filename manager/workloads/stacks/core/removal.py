@@ -24,9 +24,7 @@ from skep.manager.workloads.resources.core.files import remove_stack_files
 from skep.manager.workloads.resources.core.networks import prune_networks, remove_stack_networks
 from skep.manager.workloads.resources.core.stack_revisions import record_failure
 from skep.manager.workloads.stacks.core.releases import records
-from skep.manager.workloads.stacks.core.releases.opening import list_unfinished
-
-_INTERRUPTED = "the stack was taken down before the rollout completed"
+from skep.manager.workloads.stacks.core.releases.opening import list_unfinished, record_teardown
 
 
 def remove(tx: Transaction, stack: Stack) -> None:
@@ -108,14 +106,15 @@ def take_down(tx: Transaction, stack: Stack, services: Sequence[Service], *, is_
     With `is_all`, they are all of the stack's services, and its release in progress ends.
     """
     if is_all and not stack.is_down:
-        interrupt(tx, stack, _INTERRUPTED)
+        _interrupt(tx, stack)
         stack = replace(records.get_stack(tx, stack.id), down_revision=stack.revision)
     leaving = tuple(dict.fromkeys((*stack.leaving, *(service.id for service in services))))
     continue_teardown(tx, replace(stack, leaving=leaving, removed_by=author_of(tx)))
 
 
-def interrupt(tx: Transaction, stack: Stack, reason: str) -> None:
+def _interrupt(tx: Transaction, stack: Stack) -> None:
     """End all releases of a stack that is taken down. Unfinished changes are not committed."""
+    reason = "the stack was taken down before the rollout completed"
     for release in records.list_releases(tx, stack.id):
         unfinished = list_unfinished(tx, release, tx.now_ns) if release.is_open else ()
         if unfinished and release.kind is not ReleaseKind.ROLLBACK:
@@ -124,6 +123,8 @@ def interrupt(tx: Transaction, stack: Stack, reason: str) -> None:
                 record_failure(tx, stack, reason, number=release.number)
         if release.is_open or release.watch is not None:
             records.save(tx, records.as_committed(release, tx.now_ns))
+    if not stack.unconverted:
+        record_teardown(tx, stack)
     update = stack.update
     if update is not None and (update.state.is_active or update.state.is_paused):
         update = as_paused(update, reason, tx.now_ns)

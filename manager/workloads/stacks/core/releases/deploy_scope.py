@@ -146,11 +146,11 @@ def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
     if restoration is None:
         raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, revisions_of(view, stack)))
     if restoration.conflict:
+        target = min(restoration.base.number, stack.complete_revision or stack.revision)
         raise failed_precondition(
             f"revision {restoration.releases[0].number} cannot be undone on its own, because "
             f"{restoration.conflict}; deploy the stack file with the changes that you want to "
-            "keep, or undo the other changes too: "
-            + rollback_command(stack.name, restoration.base.number)
+            f"keep, or undo the other changes too: {rollback_command(stack.name, target)}"
         )
     names = frozenset(name for release in restoration.releases for name in release.list_names())
     # A service that a user has removed since stays removed.

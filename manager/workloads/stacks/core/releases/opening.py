@@ -343,7 +343,8 @@ def _detach(
     """Commit the finished services that a new release changes, and stop watching them."""
     restarted = {change.name for change in restarts}
     for release in tx.releases_of(stack_id):
-        if not (release.is_open or release.is_watched or release.status.state.is_paused):
+        is_undecided = release.is_open or release.is_watched or release.status.state.is_paused
+        if release.predecessor and not is_undecided:
             continue
         repeated = {c.name for c in release.status.services if c.is_restarted} & restarted
         rest = records.without(release, names | repeated)
@@ -536,6 +537,19 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
 def record_removal(tx: Transaction, stack: Stack, service: Service, number: int) -> None:
     """Record that revision `number` of a stack removes a service, as a Docker client does."""
     _record(tx, stack, _read_change(tx, service, None, None), number)
+
+
+def record_teardown(tx: Transaction, stack: Stack) -> None:
+    """Keep each released spec that the stack does not list, until its service is created again."""
+    position = 1 + max((row.position for row in tx.releases_of(stack.id)), default=0)
+    for listed in (spec for spec in stack.spec.services if not spec.runs_on_deploy):
+        if (service := records.find_service(tx, stack.id, listed.name)) is None:
+            continue
+        change = _read_change(tx, service, None, listed)
+        if change.before and not is_same_definition(change.before, listed):
+            row = _build_release(tx, stack, ReleaseKind.UPDATE, stack.revision)
+            row = replace(row, id=f"{service.id}.{position}", position=position, changes=(change,))
+            tx.create(records.as_committed(records.as_unreleased(row, (listed.name,)), tx.now_ns))
 
 
 def _record(tx: Transaction, stack: Stack, change: SpecChange, number: int) -> None:

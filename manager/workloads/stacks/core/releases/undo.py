@@ -22,7 +22,6 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import RevisionOutcome
 from skep.domain.spec.modes import with_replicas
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.storage import writable_storage_of
 from skep.errors import Rejected
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
@@ -30,13 +29,6 @@ from skep.manager.workloads.resources.core.groups import pair_counts
 from skep.manager.workloads.resources.core.stack_revisions import list_service_history, revisions_of
 from skep.manager.workloads.stacks.core.releases import records
 from skep.manager.workloads.stacks.core.releases.downgrades import StorageHistory
-
-_UNPROMOTED = (
-    None,
-    RevisionOutcome.ABORTED,
-    RevisionOutcome.NEVER_PROMOTED,
-    RevisionOutcome.FAILED,
-)
 
 
 @dataclass(frozen=True)
@@ -98,14 +90,12 @@ def check_target(view: View, stack: Stack, target: StackRevision) -> None:
     A revision also repeats what the stack file has declared for the services that it did not
     change, whatever has become of those versions.
     """
-    listed = _list_standing(view, stack)
-    releases = (row for row in view.releases_of(stack.id) if row.predecessor)
-    committed = [change.before for row in releases for change in row.changes if change.before]
+    last = (change.before for change in _list_diverged(view, stack) if change.before)
+    listed = by_name((*stack.spec.services, *last))
     for spec in target.spec.services:
         service = records.find_service(view, stack.id, spec.name)
         history = [] if service is None else list_service_history(view, service)
-        released = [row.spec for row in history if row.outcome not in _UNPROMOTED]
-        released += (old for old in committed if old.name == spec.name)
+        released = list_promoted(view, stack.id, spec.name, history)
         if service is None and (spec.name in listed or not released):
             released.append(listed.get(spec.name, spec))
         if spec.canary.is_enabled and not any(is_same_version(old, spec) for old in released):
@@ -119,6 +109,16 @@ def check_target(view: View, stack: Stack, target: StackRevision) -> None:
             "another revision, deploy that version again, or roll the other services back: "
             f"skep service rollback SERVICE --to {target.number}"
         )
+
+
+def list_promoted(
+    view: View, stack_id: str, name: str, history: Iterable[Revision]
+) -> list[ServiceSpec]:
+    """Return the specs of a service that need no promotion, given its `list_service_history`."""
+    others = (None, RevisionOutcome.ABORTED, RevisionOutcome.NEVER_PROMOTED, RevisionOutcome.FAILED)
+    changes = (c for row in view.releases_of(stack_id) if row.predecessor for c in row.changes)
+    committed = [change.before for change in changes if change.before and change.name == name]
+    return committed + [row.spec for row in history if row.outcome not in others]
 
 
 def _was_withdrawn(spec: ServiceSpec, history: Sequence[Revision], number: int) -> bool:
@@ -135,8 +135,9 @@ def restore(
 ) -> Restoration:
     """Undo releases, which are sorted latest first. The `retained` specs stay in the stack."""
     changes = {change.name: change for release in releases for change in release.changes}
-    restored = {name: _get_declared(change) for name, change in changes.items()}
-    specs = {**_list_standing(view, stack), **by_name(retained), **restored}
+    undone = (*_list_diverged(view, stack), *changes.values())
+    restored = {change.name: _get_declared(change) for change in undone}
+    specs = {**by_name((*stack.spec.services, *retained)), **restored}
     origin = next((row for row in reversed(releases) if row.settings), None)
     old = stack.spec if origin is None or origin.settings is None else origin.settings
     ids, reverted = {release.id for release in releases}, set(changes)
@@ -170,20 +171,17 @@ def restore(
         base=base,
         kept=tuple(sorted(list_differences(base.spec, spec) - own)),
         is_checked=history[0].is_checked and base.is_checked,
-        conflict=conflict or find_rival(view, stack, changes.values()) or _find_invalidity(spec),
+        conflict=conflict or find_rival(view, stack, undone) or _find_invalidity(spec),
     )
 
 
-def _list_standing(view: View, stack: Stack) -> dict[str, ServiceSpec]:
-    """Return the stack's specs, without the updates that taking it down has cut short."""
-    specs = by_name(stack.spec.services)
+def _list_diverged(view: View, stack: Stack) -> Iterator[SpecChange]:
+    """For a stack that is down, yield the changes from its last released specs to those listed."""
+    listed = by_name(stack.spec.services)
     releases = records.list_releases(view, stack.id) if stack.is_down else []
     for name, change in {c.name: c for row in reversed(releases) for c in row.changes}.items():
-        if name in specs and change.before == change.after and (old := _get_declared(change)):
-            # Storage that the update has given up may have another writer by now.
-            is_safe = {*writable_storage_of(old)} <= {*writable_storage_of(specs[name])}
-            specs[name] = old if is_safe or specs[name].canary.is_enabled else specs[name]
-    return specs
+        if name in listed and change.before and change.before == change.after:
+            yield replace(change, after=listed[name])
 
 
 def _get_declared(change: SpecChange) -> ServiceSpec | None:

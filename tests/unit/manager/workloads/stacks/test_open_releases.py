@@ -84,6 +84,22 @@ def test_count_of_a_change_that_waits_in_an_admins_release_is_subject_to_the_quo
     assert "the limit is 8" in str(stack_update(stage).message)
 
 
+def test_teardown_keeps_an_update_with_its_author_even_without_quota() -> None:
+    stage = deployed(shop(app("api"), app("mail")))
+    for spec in (app("api", 2, mounts=mount("data")), app("mail", 2)):
+        request = UpdateServiceRequest(request_id="r", ref=spec.name, spec=spec)
+        call(stage, update_service, request, ANNA)
+        run(stage)
+    anna = replace(ANNA, quota=replace(ANNA.quota, data_bytes=1))
+    stage.store.commit(lambda tx: tx.update(anna))
+    operate(stage, lifecycle.take_down_stack, user=anna)
+    run(stage)
+    roll_back(stage)
+    [row] = stage.store.tables.revisions_of(stage.service("api").id)
+    assert row.spec.task.run.mounts
+    assert row.principal.user == row.spec_author.user == "anna"
+
+
 def test_admin_who_restores_a_deployers_update_after_a_teardown_is_not_its_author() -> None:
     stage, annas = deployed(shop(app("api"))), app("api", 2, mounts=mount("data"))
     call(stage, update_service, UpdateServiceRequest(request_id="r", ref="api", spec=annas), ANNA)
