@@ -108,15 +108,9 @@ def is_settled(view: ServiceView) -> bool:
     return view.phase is Phase.REMOVING or (view.is_converged and view.phase is not Phase.GAVE_UP)
 
 
-def is_automatic_rollback(update: StackUpdate) -> bool:
-    """Return whether an update has failed and has been, or is being, rolled back."""
-    return update.state.is_rollback and bool(update.failed or update.reason)
-
-
 def has_failed(update: StackUpdate) -> bool:
     """Return whether an update has ended in a failure."""
-    is_over = not update.state.is_active
-    return update.state.is_paused or (is_over and is_automatic_rollback(update))
+    return update.state.is_paused or update.state is UpdateState.ROLLBACK_COMPLETED
 
 
 def desired_revision(stack: Stack, view: ServiceView) -> int:

@@ -8,7 +8,7 @@ import msgspec
 
 from skep.domain.messages.control import StackView
 from skep.domain.rows.updates import StackUpdate, UpdateState
-from skep.domain.stackstatus import is_automatic_rollback, is_settled
+from skep.domain.stackstatus import is_settled
 from skep.explain import failing_requests
 from skep.explain.advice import Advice, as_advice, command, join, logs_command
 from skep.explain.releases import describe_watch, watch_findings
@@ -68,7 +68,7 @@ def explain(
         )
     findings = [] if stack.update is None else _update_findings(view, stack.update, now_ns)
     findings += [*regressions, *watch_findings(stack, now_ns)]
-    is_rolled_back = stack.update is not None and is_automatic_rollback(stack.update)
+    is_rolled_back = stack.update is not None and stack.update.state.is_rollback
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     waiting = sorted(waiting_reasons(view).items())
     findings += [Observation(subject=name, message=what) for name, what in waiting]
@@ -178,7 +178,7 @@ def _update_findings(view: StackView, update: StackUpdate, now_ns: int) -> list[
             advice = "deploy a working stack; list the revisions: " + command(
                 f"skep history -p {name}"
             )
-        case UpdateState.ROLLBACK_COMPLETED if is_automatic_rollback(update):
+        case UpdateState.ROLLBACK_COMPLETED:
             what = f"revision {update.revision} {ended} {ago}{reason}"
             if partial is not None:
                 what += f"; the other services were rolled back to revision {update.base_revision}"

@@ -16,7 +16,7 @@ from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
-from skep.domain.stackstatus import desired_revision, is_automatic_rollback
+from skep.domain.stackstatus import desired_revision
 from skep.domain.tasktext import Text, join_text
 from skep.explain import failing_requests, state
 from skep.explain.sleep import find_wake_blocker
@@ -108,7 +108,7 @@ def _describe_status(view: StackView) -> tuple[str, str]:
             return "bad" if is_failure else service_severity or severity, with_reason(
                 title, _cause_text(view)
             )
-        case StackStatus.ROLLED_BACK if update is not None and is_automatic_rollback(update):
+        case StackStatus.ROLLED_BACK if update is not None and update.state.is_rollback:
             title = title if update.partial is None else title.replace("rolled", "partially rolled")
             return severity, with_reason(title, failure(update))
         case StackStatus.ROLLED_BACK:

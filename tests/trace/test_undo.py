@@ -820,7 +820,7 @@ def test_an_earlier_rollback_does_not_fail_a_change_that_was_withdrawn(stage: St
 
 
 def test_rollback_is_rejected_after_another_deploy(undecided: Stage) -> None:
-    with pytest.raises(CallError, match="has changed from revision 1 to 2"):
+    with pytest.raises(CallError, match="has changed since this rollback was planned"):
         undecided.deploy(undecided.stack().spec, rollback=True, undo_from=1)
 
 

@@ -88,7 +88,7 @@ class PathProber:
             # An invalid request fails later, once it has been authorized.
             with contextlib.suppress(CallError, Rejected), self._meter.time(caller):
                 stack = find(self._store.tables, Stack, request.spec.name)
-                scope = plan_undo(self._store.tables, stack, request.undo_from)
+                scope = plan_undo(self._store.tables, stack)
                 request = replace(request, spec=scope.spec)
         if not _has_storage(self._store.tables, request):
             is_deploy = isinstance(request, DeployStackRequest)

@@ -25,7 +25,7 @@ from skep.domain.messages.control import DeployStackResponse, ServiceView, Stack
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.jobs import RunState
-from skep.domain.stackstatus import is_automatic_rollback, is_settled
+from skep.domain.stackstatus import is_settled
 from skep.explain.stacks import failure as failure_of
 from skep.explain.stacks import rollback_command, suggest_rollback, warning_lines
 from skep.explain.text import format_duration, format_time, printable
@@ -66,7 +66,7 @@ async def wait(  # noqa: PLR0913 - four are options
         reporter.close()
     except client.WaitError as error:
         assert reporter.view is not None, stack.name
-        if (update := reporter.view.stack.update) and is_automatic_rollback(update):
+        if (update := reporter.view.stack.update) and update.state.is_rollback:
             # The lines describe the restored versions, which would look like a success.
             reporter.progress.display.done()
         failure = await _explain(cluster, error, reporter.view, deploy)
@@ -192,7 +192,7 @@ class Reporter:
             Status(printable(f"{name}: {reason}"), name, is_secondary=True)
             for name, reason in waiting.items()
         ]
-        is_rollback = active is not None and is_automatic_rollback(active)
+        is_rollback = active is not None and active.state.is_rollback
         if active is not None and is_rollback:
             text = f"rolling back stack {view.stack.name}: {failure_of(active)}"
             extra.append(Status(printable(text), active.state, is_urgent=True))

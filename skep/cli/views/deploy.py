@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from skep.domain.messages.control import DeployStackResponse, ServiceView, StackVerdict, StackView
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
-from skep.domain.stackstatus import is_automatic_rollback, is_settled
+from skep.domain.stackstatus import is_settled
 from skep.explain.failing_requests import name_host
 from skep.explain.mounts import describe_unchanged
 from skep.explain.text import join_names, pluralize, printable
@@ -47,7 +47,7 @@ class Changes:
     def observe(self, view: StackView) -> list[str]:
         """Return a line for each change that has finished since the previous view."""
         update = view.stack.update
-        if update is not None and is_automatic_rollback(update):
+        if update is not None and update.state.is_rollback:
             return []
         self._add_unfinished(view.stack, {v.service.name for v in view.services if not _is_done(v)})
         tolerated = {warning.service for warning in view.warnings}

@@ -131,8 +131,6 @@ FAILED = {
             stack_view(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED, **FAILED)),
             ("busy", "Converged, rolled back: shop_web.1: task: non-zero exit (1)"),
         ),
-        # A manual rollback.
-        (stack_view(WEB, update=updating(UpdateState.ROLLBACK_COMPLETED)), ("good", "Converged")),
         (stack_view(WEB, update=updating(UpdateState.COMPLETED)), ("good", "Converged")),
         (
             stack_view(BROKEN_DB, update=updating(UpdateState.COMPLETED)),
@@ -259,7 +257,6 @@ def test_diagnosis_names_the_cause_and_the_waiting_services() -> None:
             ],
         ),
         (updating(UpdateState.COMPLETED), []),
-        (updating(UpdateState.ROLLBACK_COMPLETED), []),
     ],
 )
 def test_update_diagnosis_includes_advice(update: StackUpdate, expected: list[str]) -> None:

@@ -67,11 +67,8 @@ def _override_service(tx: Transaction, service: Service) -> bool:
 
 def _override_stack(tx: Transaction, stack: Stack, names: tuple[str, ...]) -> bool:
     selected = {*names, *(f"{stack.name}_{name}" for name in names)}
-    applied = [
-        ignore_budget(tx, service)
-        for service in tuple(tx.all(Service))
-        if service.stack_id == stack.id and (not names or service.name in selected)
-    ]
+    services = records.list_services(tx, stack.id)
+    applied = [ignore_budget(tx, row) for row in services if not names or row.name in selected]
     for release in records.list_open(tx, stack.id):
         if release.status.state is UpdateState.UPDATING:
             changes = tuple(

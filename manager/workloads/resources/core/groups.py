@@ -14,7 +14,6 @@ from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.modes import scaling_error, with_replicas
 from skep.domain.spec.service import PortMode, ServiceSpec, StackSpec
-from skep.domain.stackstatus import is_automatic_rollback
 from skep.domain.updates import KERNEL
 from skep.errors import invalid_field
 from skep.explain.text import join_names
@@ -70,7 +69,7 @@ def _check_membership(view: View, stack: Stack, before: Specs, after: Specs) -> 
     moving = sorted(name for name in kept if owner_of(before[name]) != owner_of(after[name]))
     if not moving or (old := view.get(Stack, stack.id)) is None:
         return
-    if stack.update and stack.update != old.update and is_automatic_rollback(stack.update):
+    if stack.update and stack.update != old.update and stack.update.state.is_rollback:
         return
 
     def is_changing(name: str) -> bool:

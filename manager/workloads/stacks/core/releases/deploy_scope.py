@@ -99,7 +99,7 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
     if stack is None or not request.rollback:
         return DeployScope(spec)
     if request.undo_from:
-        scope = plan_undo(tx, stack, request.undo_from)
+        scope = plan_undo(tx, stack)
         unchecked = [] if scope.is_checked else [scope.spec]
         for index, restored in enumerate(scope.spec.services):
             # The specs are already pinned, but an image may have been deleted.
@@ -113,7 +113,8 @@ def find_scope(tx: Transaction, request: DeployStackRequest) -> DeployScope:
             undo.check_target(tx, stack, rows[0])
         undone = undo.list_later(tx, stack, rows[0]) if rows else ()
         scope = DeployScope(spec, not unchecked, restored=rows[0] if rows else None, undone=undone)
-    if request.rollback_token not in ("", identify_rollback(tx, stack, scope)):
+    is_stale = request.rollback_token not in ("", identify_rollback(tx, stack, scope))
+    if is_stale or request.undo_from not in (0, stack.revision):
         raise failed_precondition(
             f"stack {stack.name!r} has changed since this rollback was planned; "
             f"check its history, and try again: skep history -p {stack.name}"
@@ -129,19 +130,9 @@ def identify_rollback(view: View, stack: Stack, scope: DeployScope) -> str:
     return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 
 
-def plan_undo(view: View, stack: Stack, revision: int) -> DeployScope:
-    """Plan the default rollback of a stack that the caller has seen at `revision`.
-
-    Raises:
-        CallError: The stack has another revision, has nothing to roll back to, or the restored
-            services conflict with the others.
-    """
+def plan_undo(view: View, stack: Stack) -> DeployScope:
+    """Plan a stack's default rollback. Raises CallError if there is none, or it has a conflict."""
     check_converted(stack)
-    if stack.revision != revision:
-        raise failed_precondition(
-            f"stack {stack.name!r} has changed from revision {revision} to {stack.revision}; "
-            f"check its history, and try again: skep history -p {stack.name}"
-        )
     restoration = undo.restore_latest(view, stack)
     if restoration is None:
         raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, revisions_of(view, stack)))
