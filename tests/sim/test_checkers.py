@@ -63,6 +63,35 @@ def test_dependency_fails_later_in_the_command_that_releases_its_dependent() -> 
     assert problems == ["web is released before api is healthy"]
 
 
+def test_second_deploy_in_a_command_adds_a_dependency() -> None:
+    command: list[Change] = []
+    stage = start(lambda changes, _: command.extend(changes))
+    deploy(stage, service("web"))
+    command.clear()
+    stage.deploy(shop(service("web", 2)))
+    stage.deploy(shop(service("api"), service("web", 2), dependencies=NEEDS_API))
+    StackChecker(pytest.fail).applied(command, stage.store.tables)
+
+
+def test_waiting_change_is_applied_and_taken_over_in_one_command() -> None:
+    command: list[Change] = []
+    stage = start(lambda changes, _: command.extend(changes))
+
+    def send(*versions: int, keep: bool = False) -> None:
+        specs = map(service, ("api", "web", "mail"), versions)
+        stage.deploy(shop(*specs, dependencies=NEEDS_API), keep_on_failure=keep)
+
+    send(1, 1, 1)
+    run(stage)
+    send(2, 2, 1)
+    send(2, 2, 3)
+    command.clear()
+    run(stage, 2, stalled=("web",))
+    assert stage.service("web").revision == 2
+    send(2, 4, 3, keep=True)
+    StackChecker(pytest.fail).applied(command, stage.store.tables)
+
+
 def test_dependent_of_a_job_that_was_restored_without_a_run() -> None:
     stage = start(StackChecker(pytest.fail).applied)
     order = (after("web", "migrate", Condition.COMPLETED),)

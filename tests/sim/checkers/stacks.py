@@ -42,14 +42,15 @@ class StackChecker:
         for change in changes:
             if isinstance(row := change.row, IdempotencyRecord) and row.method.endswith(_DIRECT):
                 started.pop(msgspec.msgpack.decode(row.response, type=Service).name, None)
-        for change in changes:
+        for index, change in enumerate(changes):
             row, old = change.row, change.old
             if isinstance(row, Revision) and old is None:
-                self._check_number(row, tables)
+                self._check_number(row, changes, tables)
             if not isinstance(row, Release) or not (stack := tables.get(Stack, row.stack_id)):
                 continue
             self._check_membership(stack, tables)
-            before = old.status if isinstance(old, Release) else None
+            # A new release can get the ID of one that its request deletes.
+            before = old.status if isinstance(old, Release) and old.number == row.number else None
             if before and before.state.is_active and row.status.state is UpdateState.COMPLETED:
                 for name in (
                     () if stack.is_down else _list_monitored(row, tables, row.updated_at_ns)
@@ -57,9 +58,12 @@ class StackChecker:
                     self.fail(f"the update of {stack.name} completes while {name} is monitored")
             # A request that changes a finished service first commits it in a row of its own.
             if (before or row.is_open) and _is_ordered(row, stack, tables):
+                stack = _find_replaced(row, changes[index:]) or stack
                 for name in sorted(
                     started.keys() & _list_applied(row.status) - _list_applied(before)
                 ):
+                    if started[name].revision < row.number:
+                        continue  # The release that this one takes over has started it.
                     self._check_gates(started[name], stack, changes, tables)
                     self._check_overlap(started[name], row, stack, tables)
 
@@ -93,15 +97,15 @@ class StackChecker:
             if name in upstream[1:] and name not in _list_owners(service, tables):
                 self.fail(f"{service.name} cannot be undone, but starts while {name} is monitored")
 
-    def _check_number(self, row: Revision, tables: Tables) -> None:
+    def _check_number(self, row: Revision, changes: Sequence[Change], tables: Tables) -> None:
         """Check that a new revision of a service does not reuse the number of an earlier deploy."""
         service = tables.get(Service, row.service_id)
         if service is None or service.stack_id is None:
             return
         deploy = tables.get(StackRevision, stack_revision_id(service.stack_id, row.number))
-        stack = tables.get(Stack, service.stack_id)
-        changes = stack.update.services if stack and stack.update else ()
-        if any((change.name, change.revision) == (service.name, row.number) for change in changes):
+        releases = (change.old for change in changes if isinstance(change.old, Release))
+        waiting = (item for old in releases for item in old.status.services if item.is_waiting)
+        if any((item.name, item.revision) == (service.name, row.number) for item in waiting):
             return  # The change has waited while later deploys changed other services.
         # One command may contain a change and the next deploy.
         later = (new for new in tables.all(StackRevision) if new.stack_id == service.stack_id)
@@ -124,6 +128,16 @@ class StackChecker:
             self.fail(f"{gate.service} is released before {gate.on} is complete")
         if gate.condition is Condition.HEALTHY and not (view.running or was_up):
             self.fail(f"{gate.service} is released before {gate.on} is healthy")
+
+
+def _find_replaced(release: Release, later: Sequence[Change]) -> Stack | None:
+    """Return a release's stack from before a `later` write of the command gave it another spec."""
+    for change in later:
+        match change.old, change.row:
+            case Stack() as old, Stack() as new if new.id == release.stack_id:
+                if new.revision > max(old.revision, release.number):
+                    return old
+    return None
 
 
 def _has_run(job: Service, tables: Tables) -> bool:

@@ -151,7 +151,7 @@ async def run_users(stage: Stage) -> None:
     await stage.repeat(act, rng, 5.0)
     await write_user(cluster)
     await admin.users.set_quota(USER.id, Quota())
-    await stacks.wait_for_update(world, cluster, name)
+    await stacks.wait_for_watches(world, cluster, name)
     await release(can_fail=False)
     await stacks.wait_for_success(world, cluster, name)
 

@@ -129,6 +129,20 @@ async def wait_for_update(world: World, cluster: SimCluster, name: str = "") -> 
     await world.eventually("the update finishes", is_over, within_s=OVER_WITHIN_S)
 
 
+async def wait_for_watches(world: World, cluster: SimCluster, name: str) -> None:
+    """Wait until a stack's watches have judged the crashes so far, and any rollback has ended."""
+
+    def is_judged() -> bool:
+        stack, leader = _stack(cluster, name), cluster.leader()
+        if stack is None or leader is None:
+            return False
+        releases = leader.store.tables.releases_of(stack.id)
+        return not any(row.watch and row.watch.suspect for row in releases)
+
+    await world.eventually("no watch has a suspect", is_judged, within_s=OVER_WITHIN_S)
+    await wait_for_update(world, cluster, name)
+
+
 async def wait_for_success(world: World, cluster: SimCluster, name: str) -> None:
     """Wait for a good release on a healthy cluster. Raises Violation unless it completes."""
     await wait_for_update(world, cluster, name)
