@@ -13,6 +13,7 @@ from tests.trace.model.sequences import Run, Step, find_disagreement
 SEQUENCES = 60
 # Seeds in which a deploy retries the bad version of an explicit target. They depend on the weights.
 RETRIED_TARGETS = (20581, 21191, 21364)
+UNCHANGED_TARGET = 31015
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {
@@ -101,7 +102,7 @@ ABLATIONS: dict[str, tuple[object, str, object, int]] = {
 }
 
 
-@pytest.mark.parametrize("seed", [*range(SEQUENCES), *RETRIED_TARGETS])
+@pytest.mark.parametrize("seed", [*range(SEQUENCES), *RETRIED_TARGETS, UNCHANGED_TARGET])
 def test_random_sequence(seed: int) -> None:
     assert not (report := find_disagreement(seed)), report
 

@@ -192,7 +192,7 @@ class Model:
                 for name in shared:
                     self._commit_separately(old, name)
         self._open.append(new)
-        if not is_undo:
+        if not is_undo and (new.after or new.kind != "rollback"):
             self._history.append(new)
         for name in new.after.keys() & versions.keys():
             version = new.after[name] = versions[name]
