@@ -10,7 +10,18 @@ from skep.domain.base import replace
 from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError
 from tests.trace.support.events import stage
-from tests.trace.support.stacks import db, deploy, exists, roll_back
+from tests.trace.support.stacks import (
+    CRASHING,
+    OPT_IN,
+    db,
+    deploy,
+    exists,
+    roll_back,
+    run,
+    service,
+    shop,
+    specified,
+)
 from tests.trace.support.stage import Stage
 
 __all__ = ["stage"]
@@ -51,6 +62,20 @@ def test_rollback_of_a_rename_finds_the_volume_of_a_removed_service(
         stage.run()
     roll_back(stage)
     assert (stage.task("a.1").volumes, stage.task("a.1").node_id) == (volumes, node_id)
+
+
+DOOMED = db(CRASHING, "x", mounts=(), update=OPT_IN)
+
+
+def test_failed_rename_returns_the_volume_after_another_release_has_ended(stage: Stage) -> None:
+    deploy(stage, anonymous("a"), service("web"))
+    volumes = report_volume(stage, "a")
+    for version in (1, 2):
+        stage.deploy(shop(DOOMED, service("web", version)), prune=True)
+        run(stage, stalled=("a",))
+    run(stage, 400)
+    assert specified(stage) == {"a": 1, "web": 2}
+    assert stage.task("a.1").volumes == volumes
 
 
 def test_rollback_prefers_an_inherited_volume_to_that_of_a_removed_service(stage: Stage) -> None:

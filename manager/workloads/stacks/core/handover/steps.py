@@ -47,7 +47,7 @@ def finish_handovers(tx: Transaction, stack: Stack, others: Set[str]) -> None:
         else:
             _pass_on_claims(tx, old)
             tx.update(replace(old, handover=None))
-    storage.settle_owners(tx, stack)
+    storage.settle_owners(tx, stack, others)
 
 
 def is_handover_of(old: Service, names: Set[str]) -> bool:

@@ -8,7 +8,7 @@ is scheduled where the data is stored, and starts when the old one has exited
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
 
 from skep.domain.base import replace
 from skep.domain.revisions import by_name
@@ -175,11 +175,11 @@ def is_same_application(new: ServiceSpec, old: ServiceSpec) -> bool:
     return _has_same_repository(new, old)
 
 
-def settle_owners(tx: Transaction, stack: Stack) -> None:
+def settle_owners(tx: Transaction, stack: Stack, others: Set[str]) -> None:
     """Make the surviving service the sole owner of inherited anonymous volumes.
 
     Called after an update or rollback. A service that later reuses the other name must not get
-    these volumes.
+    these volumes. The `others` belong to open releases, whose rollbacks may still need both names.
     """
     for volume in tx.all(Volume):
         mount = volume.anonymous
@@ -187,7 +187,7 @@ def settle_owners(tx: Transaction, stack: Stack) -> None:
             continue
         rows = (tx.named(Service, name) for name in mount.services)
         owners = tuple(row.name for row in rows if row is not None and not row.is_removing)
-        if len(owners) == 1:
+        if len(owners) == 1 and others.isdisjoint(mount.services):
             former = tuple(name for name in mount.services if name not in owners)
             history = tuple(dict.fromkeys((*mount.former_services, *former)))[-_NAMES_LIMIT:]
             mount = replace(mount, services=owners, former_services=history)

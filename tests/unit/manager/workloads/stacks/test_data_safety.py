@@ -137,7 +137,7 @@ def test_finished_rename_forgets_only_the_old_owner_in_its_stack(
     fields = make_places(("old", 1, "n1"), ("new", 1, "n1"))
     volume = make_anonymous_volume("old", "new", stack=stack, **fields)
     tx = begin(make_service(OLD, is_removing=True), make_service(NEW), volume)
-    renames.settle_owners(tx, make_stack())
+    renames.settle_owners(tx, make_stack(), set())
     assert list_places(get_volume(tx, volume.name)) == places
 
 
