@@ -78,6 +78,21 @@ def test_failed_rename_returns_the_volume_after_another_release_has_ended(stage:
     assert stage.task("a.1").volumes == volumes
 
 
+def test_rename_fails_again_before_its_rollback_has_recreated_the_service(stage: Stage) -> None:
+    deploy(stage, anonymous("a"))
+    volumes = report_volume(stage, "a")
+    stage.deploy(shop(db(2, "a", mounts=(), update=OPT_IN)))
+    stage.deploy(shop(DOOMED), prune=True)
+    run(stage, 4, stalled=("a",))
+    stage.remove("x")
+    run(stage, 4, stalled=("a",))
+    assert stage.service("a").is_removing
+    stage.deploy(shop(DOOMED), prune=True)
+    run(stage, 400)
+    assert specified(stage) == {"a": 1}
+    assert stage.task("a.1").volumes == volumes
+
+
 def test_rollback_prefers_an_inherited_volume_to_that_of_a_removed_service(stage: Stage) -> None:
     deploy(stage, anonymous("a"))
     volumes = report_volume(stage, "a")

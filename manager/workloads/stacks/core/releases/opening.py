@@ -199,6 +199,8 @@ class DeployOpening:
             records.save(tx, _as_resumed(rest, tx.now_ns))
             earlier = records.without(earlier, rest.list_names() | rest.status.list_names())
             inherited = [_follow_rollback(tx.base, change) for change in earlier.changes]
+            dropped = {c.name for c in earlier.status.services if c.is_waiting} - self._specs.keys()
+            inherited = [replace(c, after=None) if c.name in dropped else c for c in inherited]
         else:
             inherited = list(earlier.changes)
             records.discard(tx, earlier)
@@ -377,7 +379,7 @@ def _read_change(
 def _follow_rollback(view: View, change: SpecChange) -> SpecChange:
     """Return a change that starts from the spec that a rollback has committed."""
     service = view.named(Service, change.name)
-    if service is None or change.after is None:
+    if service is None or service.is_removing or change.after is None:
         return replace(change, before=change.after, revision=change.after and change.revision)
     if service.canary is None:
         service = replace(service, update=None)
