@@ -206,6 +206,25 @@ def test_withdrawn_version_does_not_return_after_down(stage: Stage, is_redeploye
     assert all(row.predecessor for row in stage.store.tables.releases_of(stage.stack().id))
 
 
+@pytest.mark.parametrize("to", [0, 2])
+def test_rollback_that_down_cuts_short_stays_in_effect(stage: Stage, to: int) -> None:
+    for first, second in ((1, 1), (2, 1), (2, 3)):
+        deploy(stage, service("api", first), web(second), watch_ns=0)
+    target: dict[str, Any] = {"rollback_to": to} if to else {"undo_from": 3}
+    stage.deploy(history(stage)[1].spec, rollback=True, **target)
+    take_down(stage)
+    roll_back(stage)
+    assert serving(stage) == ["1", "1"]
+
+
+def test_down_adds_no_row_for_each_service_of_an_unfinished_deploy(stage: Stage) -> None:
+    """For a large stack, the next deploy could not delete them in one command."""
+    deploy(stage, service("api", 1), web(1))
+    stage.deploy(shop(service("api", 2), web(2)))
+    take_down(stage)
+    assert [row.number for row in stage.store.tables.releases_of(stage.stack().id)] == [2]
+
+
 def test_rollback_of_a_stack_that_is_down_keeps_an_earlier_hotfix(stage: Stage) -> None:
     deploy(stage, service("api"), web(1))
     for spec in (web(2), service("api", 3)):

@@ -32,7 +32,7 @@ from skep.manager.orchestration.services import revisions
 from skep.manager.orchestration.services.group_rules import list_waiting
 from skep.manager.workloads.resources.core.networks import prune_networks
 from skep.manager.workloads.resources.core.stack_revisions import list_pending, record_ending
-from skep.manager.workloads.stacks.core.releases import records, watch
+from skep.manager.workloads.stacks.core.releases import records, undo, watch
 from skep.manager.workloads.stacks.core.releases.dependencies import DependencyChecker
 from skep.manager.workloads.stacks.core.releases.deploy_scope import DeployScope
 from skep.manager.workloads.stacks.core.releases.downgrades import record_update
@@ -542,13 +542,14 @@ def record_removal(tx: Transaction, stack: Stack, service: Service, number: int)
 
 
 def record_teardown(tx: Transaction, stack: Stack) -> None:
-    """Keep each released spec that the stack does not list, until its service is created again."""
+    """Keep each released spec that no other row has, until its service is created again."""
+    standing = undo.list_standing(tx, replace(stack, down_revision=stack.revision))
     position = 1 + max((row.position for row in tx.releases_of(stack.id)), default=0)
     for listed in (spec for spec in stack.spec.services if not spec.runs_on_deploy):
         if (service := records.find_service(tx, stack.id, listed.name)) is None:
             continue
         change = _read_change(tx, service, None, listed)
-        if change.before and not is_same_definition(change.before, listed):
+        if change.before and not is_same_definition(change.before, standing[listed.name]):
             row = _build_release(tx, stack, ReleaseKind.UPDATE, stack.revision)
             row = replace(row, id=f"{service.id}.{position}", position=position, changes=(change,))
             tx.create(records.as_committed(records.as_unreleased(row, (listed.name,)), tx.now_ns))

@@ -90,8 +90,7 @@ def check_target(view: View, stack: Stack, target: StackRevision) -> None:
     A revision also repeats what the stack file has declared for the services that it did not
     change, whatever has become of those versions.
     """
-    last = (change.before for change in _list_diverged(view, stack) if change.before)
-    listed = by_name((*stack.spec.services, *last))
+    listed = list_standing(view, stack)
     for spec in target.spec.services:
         service = records.find_service(view, stack.id, spec.name)
         history = [] if service is None else list_service_history(view, service)
@@ -173,6 +172,12 @@ def restore(
         is_checked=history[0].is_checked and base.is_checked,
         conflict=conflict or find_rival(view, stack, undone) or _find_invalidity(spec),
     )
+
+
+def list_standing(view: View, stack: Stack) -> dict[str, ServiceSpec]:
+    """Return a stack's specs by name. If it is down, they are the last released ones."""
+    last = (change.before for change in _list_diverged(view, stack) if change.before)
+    return by_name((*stack.spec.services, *last))
 
 
 def _list_diverged(view: View, stack: Stack) -> Iterator[SpecChange]:
