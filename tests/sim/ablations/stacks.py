@@ -72,7 +72,7 @@ def _counting_separately(patch: pytest.MonkeyPatch) -> None:
 
 def _continuing_release(patch: pytest.MonkeyPatch) -> None:
     """Let a release continue after its stack has been taken down."""
-    patch.setattr(removal, "interrupt", lambda *_: None)
+    patch.setattr(removal, "_interrupt", lambda *_: None)
 
 
 def _unordered_teardown(patch: pytest.MonkeyPatch) -> None:
