@@ -12,6 +12,7 @@ from skep.domain.messages.endpoints import is_serving
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
+from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
@@ -22,6 +23,7 @@ from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
 from skep.manager.orchestration.endpoints.core.projection import _with_incomplete_instances
 from skep.manager.orchestration.services.stopped import as_stopped
 from skep.manager.workloads.resources.core.status import service_view
+from tests.trace.support import moves
 from tests.trace.support.copies import DIVERGED, copy, report
 from tests.trace.support.events import stage, status_of
 from tests.trace.support.groups import (
@@ -227,6 +229,21 @@ def test_scale_down_retains_anonymous_volumes_only_in_the_remaining_slot(stage: 
     stage.set_availability("n1", Availability.ACTIVE)
     run(stage, 4)
     assert_paired(stage, 1)
+
+
+def test_scale_down_during_a_move_leaves_scratch_volumes_behind(stage: Stage) -> None:
+    slotted = (replace(DATA, source="data-{{.Task.Slot}}"),)
+    members = vpn(replicas=2, mounts=slotted), app(replicas=2, mounts=(replace(DATA, source=""),))
+    deploy(stage, *members)
+    set_status(stage, stage.task("app.1"), volumes=(("/data", "a" * 64),))
+    moves.start(stage, "data-1")
+    moves.run_until(stage, OperationPhase.SYNCING)
+    stage.update(replace(stage.service("app").spec, replicas=1))
+    moves.run_until(stage, OperationPhase.STARTING)
+    stage.settle()
+    set_status(stage, stage.task("app.1"), volumes=(("/data", "b" * 64),))
+    assert moves.nodes(stage, "app") == {"n2"}
+    assert stage.task("app.1").volumes == (("/data", "b" * 64),)
 
 
 def test_update_that_does_not_fit_fails_although_the_owner_changes(stage: Stage) -> None:

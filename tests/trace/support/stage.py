@@ -492,6 +492,7 @@ class Stage:
             error=error,
             cause=cause,
             counter=old.counter + 1,
+            volumes=old.volumes,
             since_ns=self.clock.wall(),
             exit_code={TaskState.COMPLETE: 0, TaskState.FAILED: 1}.get(state),
             start_bound_ns=self.start_bound_ns if state is TaskState.STARTING else 0,

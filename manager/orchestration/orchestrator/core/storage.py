@@ -26,6 +26,7 @@ from skep.domain.storage import (
 )
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
+from skep.manager.orchestration.scheduler.core.members import name_root
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.volumes import belongs_to_slot
 from skep.manager.orchestration.services.revisions import spec_of
@@ -90,8 +91,20 @@ def _adopt_from_predecessor(
     spec = spec_of(tx, old.service_id, old.revision)
     if spec is None or not may_retain_anonymous_volumes(spec) or not old.status.volumes:
         return
-    if old.desired_state is not DesiredState.REMOVE and tx.get(Node, old.node_id or ""):
+    is_usable = old.desired_state is not DesiredState.REMOVE and tx.get(Node, old.node_id or "")
+    if is_usable and not _has_moved_away(tx, old):
         record_volumes(tx, old, new_id)
+
+
+def _has_moved_away(tx: Transaction, task: Task) -> bool:
+    """Return whether a move has taken a slot's other data, so no node could provide all of it."""
+    root = name_root(tx, task.service_name)
+    moved = (at for volume in tx.all(Volume) if volume.is_moved for at in volume.ledger.usable)
+    return any(
+        at.node_id != task.node_id
+        and (name_root(tx, at.service_name), at.slot) == (root, task.slot)
+        for at in moved
+    )
 
 
 def _has_started(task: Task) -> bool:
