@@ -19,6 +19,7 @@ from skep.domain.spec.service import (
     Resources,
     RestartCondition,
     RestartPolicy,
+    ServiceMode,
     StackSpec,
     UpdateOrder,
     UpdatePolicy,
@@ -29,6 +30,7 @@ from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support import canaries
 from tests.trace.support.events import stage
 from tests.trace.support.members import set_status
+from tests.trace.support.stacks import count_running, run, service
 from tests.trace.support.stage import Behavior, Stage, run_sync, spec
 
 __all__ = ["stage"]
@@ -660,3 +662,24 @@ def test_rollback_does_not_return_to_a_task_that_cannot_serve(fault: str) -> Non
     while stage.settle() or stage.work():
         assert canaries.running(stage)
     assert canaries.running(stage) == [1]
+
+
+def test_late_slots_stop_one_at_a_time_even_if_the_first_fails(stage: Stage) -> None:
+    stage.register("n3")
+    policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST, healthy_deadline_ns=8 * SECOND_NS)
+    stage.create(service("web", mode=ServiceMode.GLOBAL, update=policy))
+    run(stage)
+    for node in ("n2", "n3"):
+        stage.set_availability(node, Availability.PAUSE)
+    stage.update(service("web", 2, mode=ServiceMode.GLOBAL, update=policy))
+    run(stage)
+    assert status_of(stage).state is UpdateState.COMPLETED
+
+    for node in ("n2", "n3"):
+        stage.set_availability(node, Availability.ACTIVE)
+    for _ in range(30):
+        stage.advance(2.0)
+        stage.work(lambda _, state: TaskState.FAILED if state is TaskState.RUNNING else state)
+    assert count_running(stage, "web") == 2
+    run(stage, 90)
+    assert [task.revision for task in stage.tasks() if task.is_wanted] == [2, 2, 2]

@@ -173,7 +173,7 @@ def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Slo
         failure = "did not become ready within " if is_unready else "did not become healthy within "
         reason = f"{_label(current)} {failure}{limit_s:g} s (" + detail + ")"
         return SlotUpdate(slot, Phase.FAILED, reason=reason, cause=current.status.cause)
-    if current.pinned_node_id is not None and not _may_be_placed(current):
+    if current.pinned_node_id is not None and not may_be_placed(current):
         # The new revision has failed only if it does not fit on any other node either.
         return SlotUpdate(slot, Phase.UNPLACED, recheck_at_ns=deadline_ns)
     # A new slot is busy unless the scheduler has found no node for it.
@@ -191,7 +191,7 @@ def _awaiting_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> Sl
     """
     current, owners = slot.current, snapshot.list_owners(slot.current)
     is_looping = any(owner.steady_after_ns for owner in owners)
-    is_stalled = is_looping or any(not _may_be_placed(owner) for owner in owners)
+    is_stalled = is_looping or any(not may_be_placed(owner) for owner in owners)
     since_ns = max(status.started_at_ns, 0 if is_looping else current.created_at_ns)
     timeout_ns = status.policy.healthy_deadline_ns
     for service in () if snapshot.membership is None else snapshot.membership.upstream:
@@ -335,20 +335,16 @@ def _is_unplaceable(snapshot: Snapshot, slot: Slot) -> bool:
     is_cut_off = snapshot.loss_reason(current) or snapshot.find_engine_outage(current)
     if current.pinned_node_id is not None and is_cut_off:
         return True
-    if _may_be_placed(current):
+    if may_be_placed(current):
         return False
     if current.pinned_node_id is not None and revision in snapshot.placed_revisions:
         return True
-    previous_tasks = (
-        task for task in reversed(slot.tasks) if task.revision != revision and task.node_id
-    )
-    previous_revision = next(
-        (task.revision for task in previous_tasks), snapshot.base_task_revision or revision
-    )
+    placed = [task.revision for task in slot.tasks if task.revision != revision and task.node_id]
+    previous_revision = placed[-1] if placed else snapshot.base_task_revision or revision
     return not any(can_place(snapshot, slot, number) for number in (revision, previous_revision))
 
 
-def _may_be_placed(task: Task) -> bool:
+def may_be_placed(task: Task) -> bool:
     """Return whether a task has a node, or the scheduler has not tried to place it yet."""
     return task.node_id is not None or not task.status.error
 

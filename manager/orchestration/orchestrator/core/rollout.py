@@ -44,6 +44,7 @@ from skep.manager.orchestration.orchestrator.core.progress import (
     is_crowded,
     is_held_back,
     last_rejected_task,
+    may_be_placed,
     slot_update,
 )
 from skep.manager.orchestration.orchestrator.core.restart import OTHER_SERVICE_RECHECK_NS
@@ -231,8 +232,12 @@ class _Rollout:
         Until the new revision has proven healthy, slots that run it count as busy.
         """
         on_trial = (Phase.DONE,) if self._status.is_unproven else ()
-        busy = sum(update.is_busy or update.phase in on_trial for update in self._updates)
-        return max((self._status.policy.parallelism or _UNLIMITED) - busy - taken, 0)
+        busy = {u.slot.number for u in self._updates if u.is_busy or u.phase in on_trial}
+        # A failure that comes too late to pause the update holds up the remaining slots instead.
+        down = (slot.current for slot in self._select(Phase.FAILED) if not slot.is_serving)
+        retrying = {task.slot for task in down if task.is_wanted and may_be_placed(task)}
+        busy |= retrying.difference(self._status.failed_slots)
+        return max((self._status.policy.parallelism or _UNLIMITED) - len(busy) - taken, 0)
 
     def _share_free(self, taken: int) -> int:
         """Return `count_free`, less the slots that are busy only because of other members."""
