@@ -262,6 +262,20 @@ def test_update_reaches_an_instance_that_lost_its_dependent(stage: Stage, protec
     assert versions(stage, "vpn") == [2, 2, 2]
 
 
+def test_update_reaches_the_instances_that_a_dependent_has_not_joined(stage: Stage) -> None:
+    owner = vpn(replicas=3, update=replace(STOP_FIRST, delay_ns=8 * SECOND_NS))
+    deploy(stage, owner)
+    stage.deploy(
+        shop(vpn(2, replicas=3, update=owner.update), app(replicas=3, disruption_budget=ONE))
+    )
+    watch(stage, 7)
+    assert versions(stage, "app") == [1]
+    update(stage, vpn(3))
+    watch(stage, 60)
+    assert versions(stage, "vpn") == [3, 3, 3]
+    assert_paired(stage, 3)
+
+
 def test_update_fails_if_a_slot_will_not_get_its_new_owner(stage: Stage) -> None:
     owner = vpn(replicas=2, restart=RestartPolicy(condition=RestartCondition.NONE))
     deploy(stage, owner, vpn(1, "app", replicas=2))

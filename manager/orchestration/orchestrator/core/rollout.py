@@ -270,7 +270,8 @@ class _Rollout:
             return [*down, *serving, *leaving][: max(free - preparing, 0)]
         limit = (self._status.policy.parallelism or _UNLIMITED) - preparing
         # A budget may block the prepared slots until an incomplete instance has been replaced.
-        ahead = [slot for rank, slot in enumerate(serving) if rank < limit or not slot.is_complete]
+        lacking = {s.number for s in serving if not s.is_complete} | self._snapshot.vacant_slots
+        ahead = [s for rank, s in enumerate(serving) if rank < limit or s.number in lacking]
         return (down if serving or preparing else [*down, *leaving])[:free] + ahead
 
     def hand_over(self, free: int) -> set[int]:

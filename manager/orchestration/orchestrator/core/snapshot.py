@@ -179,6 +179,20 @@ class Snapshot:
         services = () if self.membership is None else self.membership.downstream
         return {service.id: self.read_member(service) for service in services}
 
+    @property
+    def vacant_slots(self) -> set[int]:
+        """The slots in which a dependent with a disruption budget has no task that is up.
+
+        An instance can be complete without such a dependent, if that has never joined it.
+        """
+        members = (member for member in self.dependents.values() if member.budget() is not None)
+        return {
+            task.slot
+            for member in members
+            for task in self.tasks
+            if not any(other.status.is_up for other in member.tasks_in_slot(task.slot))
+        }
+
     def list_dependents(self, task: Task) -> list[tuple[Snapshot, Task]]:
         """Return the tasks of `dependents` that are bound to a task, each with its snapshot."""
         bound = (
