@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -39,7 +40,17 @@ from tests.trace.support.groups import (
     watch,
 )
 from tests.trace.support.members import set_status
-from tests.trace.support.stacks import DATA, deploy, request, run, shop, version_of, workers
+from tests.trace.support.stacks import (
+    DATA,
+    crash,
+    deploy,
+    request,
+    roll_back,
+    run,
+    shop,
+    version_of,
+    workers,
+)
 from tests.trace.support.stage import Stage
 from tests.trace.support.users import as_request
 
@@ -244,6 +255,65 @@ def test_scale_down_during_a_move_leaves_scratch_volumes_behind(stage: Stage) ->
     set_status(stage, stage.task("app.1"), volumes=(("/data", "b" * 64),))
     assert moves.nodes(stage, "app") == {"n2"}
     assert stage.task("app.1").volumes == (("/data", "b" * 64),)
+
+
+CONF = replace(DATA, source="conf")
+SPLIT = "their data is on different nodes .* 'skep volume move data n2'"
+
+
+@pytest.mark.parametrize(
+    "undo", [roll_back, lambda stage: stage.roll_back("app")], ids=["stack", "service"]
+)
+def test_rollback_into_a_group_that_has_moved_is_rejected(stage: Stage, undo: Action) -> None:
+    deploy(stage, vpn(mounts=(CONF,)), app(mounts=(DATA,)))
+    deploy(stage, vpn(mounts=(CONF,)), vpn(1, "app", mounts=(DATA,)))
+    moves.start(stage, "conf")
+    moves.run_until(stage)
+    with pytest.raises(CallError, match=SPLIT):
+        undo(stage)
+    moves.start(stage, "data")
+    moves.run_until(stage)
+    undo(stage)
+    run(stage)
+    assert_paired(stage, 1)
+
+
+def test_failed_release_pauses_if_its_rollback_would_split_a_group(stage: Stage) -> None:
+    member = app(mounts=(DATA,), update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
+    deploy(stage, vpn(mounts=(CONF,)), member)
+    apart = vpn(1, "app", mounts=(DATA,), update=replace(member.update, monitor_ns=99 * SECOND_NS))
+    deploy(stage, vpn(mounts=(CONF,)), apart)
+    moves.start(stage, "conf")
+    moves.run_until(stage)
+    stage.fail("app.1")
+    run(stage)
+    status = stage.stack().update
+    assert status is not None
+    assert status.state is UpdateState.PAUSED
+    assert re.search(SPLIT, reveal(status.message))
+    assert moves.nodes(stage, "vpn", "app") == {"n1", "n2"}
+
+
+@pytest.mark.parametrize("way", ["deploy", "rollback", "failure"])
+def test_member_that_is_removed_does_not_split_its_group(stage: Stage, way: str) -> None:
+    deploy(stage, vpn(), app(mounts=(DATA,)))
+    policy = UpdatePolicy(failure_action=FailureAction.ROLLBACK, monitor_ns=0)
+    deploy(
+        stage,
+        vpn(),
+        app(1, "logs", mounts=(replace(CONF, target="/c"),), update=policy),
+        prune=True,
+    )
+    moves.start(stage, "conf")
+    moves.run_until(stage)
+    if way == "deploy":
+        deploy(stage, vpn(), app(mounts=(DATA,)), prune=True)
+    elif way == "rollback":
+        roll_back(stage)
+    else:
+        crash(stage, "logs.1", times=6)
+    assert_paired(stage, 1)
+    assert moves.nodes(stage, "app") == {"n1"}
 
 
 def test_update_that_does_not_fit_fails_although_the_owner_changes(stage: Stage) -> None:

@@ -14,12 +14,20 @@ import msgspec
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.exposure import get_declared, subtract
-from skep.domain.groups import owners_of
+from skep.domain.groups import find_groups, owners_of
 from skep.domain.members import budget_of, is_numbered
 from skep.domain.messages.control import RemoveResponse, WatchAction
 from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
-from skep.domain.rows.objects import IdempotencyRecord, Object, Revision, Service, Task, revision_id
+from skep.domain.rows.objects import (
+    IdempotencyRecord,
+    Object,
+    Revision,
+    Service,
+    Task,
+    Volume,
+    revision_id,
+)
 from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
@@ -352,6 +360,7 @@ class UpdateChecker:
             names -= set(stack.update.removed)
         can_roll_back &= base is not None and names.issuperset(owners_of(base.spec))
         can_roll_back &= base is not None and not self._is_taken(new, base.spec)
+        can_roll_back &= base is not None and not self._is_split(new, base.spec, tables)
         # A user who deploys with --keep, or rolls the stack back, has chosen this version.
         can_roll_back &= not any(
             row.is_open and row.status.keep_on_failure and new.name in row.status.list_names()
@@ -359,6 +368,15 @@ class UpdateChecker:
         )
         if status.policy.failure_action is FailureAction.ROLLBACK and can_roll_back:
             self.fail(f"{context}: should have rolled back to revision {status.base_revision}")
+
+    def _is_split(self, service: Service, old: ServiceSpec, tables: Tables) -> bool:
+        """Return whether an old spec would be in a group that has a slot's data on two nodes."""
+        rows = (row for row in self._services.values() if row.stack_id == service.stack_id)
+        groups = find_groups(old if row.id == service.id else row.spec for row in rows)
+        members = next((group.members for group in groups if old.name in group.members), ())
+        locations = (at for volume in tables.all(Volume) for at in volume.ledger.usable)
+        places = {(at.slot, at.node_id) for at in locations if at.service_name in members}
+        return len(places) > len({slot for slot, _ in places})
 
     def _is_taken(self, service: Service, old: ServiceSpec) -> bool:
         """Return whether an old spec's storage or traffic has gone to another service of its stack.

@@ -31,11 +31,10 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
 from skep.manager.orchestration.scheduler.core.load import NodeLoad, loads_by_node
-from skep.manager.orchestration.scheduler.core.members import index_groups
 from skep.manager.orchestration.scheduler.core.requirements import RequirementsReader
 from skep.manager.orchestration.scheduler.core.task_requirements import VolumeUse
 from skep.manager.orchestration.scheduler.core.volumes import VolumeLocations
-from skep.manager.orchestration.services.group_rules import group_of, list_waiting
+from skep.manager.orchestration.services.group_rules import list_final_specs
 from skep.manager.orchestration.volumes.copies import (
     diverged_reason,
     locked_reason,
@@ -84,10 +83,11 @@ def adopt_volumes(
 ) -> tuple[str, ...]:
     """Apply the rule after the services have been written, and return notes for the user.
 
-    A conflict never prevents a rollback or a scale-down, and is only a warning there.
+    A conflict over existing files is only a warning in a rollback or a scale-down.
 
     Raises:
-        CallError: A service cannot use an existing volume, or an external volume does not exist.
+        CallError: A service cannot use an existing volume, an external volume does not exist, or
+            the data of a group is on different nodes.
     """
     for row in filter(None, (tx.named(Volume, name) for name in change.external)):
         if row.stack == change.stack and row.is_stack_owned:
@@ -115,7 +115,7 @@ def adopt_volumes(
     adopter.await_silent_nodes()
     if stack := tx.named(Stack, change.stack):
         for name, problem in find_split_groups(tx, stack, change.specs.values()):
-            report(name, problem, is_tolerated=change.is_rollback)
+            report(name, problem, is_tolerated=False)
     return tuple(dict.fromkeys(adopter.notes))
 
 
@@ -345,24 +345,28 @@ class _MemberData(NamedTuple):
 
 
 def find_split_groups(
-    view: View, stack: Stack, changed: Collection[ServiceSpec]
+    view: View, stack: Stack, changed: Collection[ServiceSpec], removed: Collection[str] = ()
 ) -> Iterator[tuple[str, str]]:
     """Yield a changed member of each group that cannot be placed, with the reason and remedy.
 
-    No node could run such an instance, because no member ever starts without its data.
+    No node could run such an instance, because no member ever starts without its data. The stack
+    is judged as it will be after its update, with `changed` in place of the `removed` services.
     """
     names = {spec.name for spec in changed}
-    rows = filter(None, (view.named(Service, name) for name in names))
-    groups = [*(group_of(view, row) for row in rows), *map(index_groups(stack.spec).get, names)]
-    members = {name for group in groups if group for name in group.members}
-    specs = {name: row.spec for name in sorted(members) if (row := view.named(Service, name))}
-    if members:
-        specs |= {name: spec for name, spec in list_waiting(stack).items() if name in members}
-    specs |= {spec.name: spec for spec in changed if spec.name in members}
+    final = list_final_specs(view, stack).values()
+    others = (spec for spec in final if spec.name not in removed)
+    specs = {spec.name: spec for spec in (*others, *changed)}
     for group in find_groups(specs.values()):
         culprit = next((name for name in reversed(group.members) if name in names), "")
         if culprit and (problem := _find_split(view, stack, [specs[n] for n in group.members])):
             yield culprit, problem
+
+
+def find_split_problem(
+    view: View, stack: Stack, changed: Collection[ServiceSpec], removed: Collection[str] = ()
+) -> str:
+    """Return the first reason that `find_split_groups` yields, or ""."""
+    return next((problem for _, problem in find_split_groups(view, stack, changed, removed)), "")
 
 
 def _find_split(view: View, stack: Stack, specs: Sequence[ServiceSpec]) -> str:

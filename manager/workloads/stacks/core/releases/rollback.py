@@ -37,6 +37,7 @@ from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.orchestration.services import failed_images, group_rules, revisions, shipments
 from skep.manager.orchestration.services.scaling import scale, with_count_of
 from skep.manager.workloads.authorization.core.rollbacks import find_rollback_denial
+from skep.manager.workloads.mounts.core.adoption import find_split_problem
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
@@ -183,7 +184,7 @@ class _Rollback:
             spec = change.before if change.revision else None
             if spec and (problem := revisions.find_conflict(tx, spec, names)):
                 return f"{spec.name} cannot be restored: {problem}"
-        return ""
+        return find_split_problem(tx, self._stack, specs, names)
 
     def _start(self, failed: Release) -> None:
         tx, restoration = self._tx, self._restoration
@@ -354,6 +355,7 @@ def roll_back_alone(tx: Transaction, service: Service) -> None:
             problem = problem or group_rules.find_restore_problem(tx, stack, target.spec)
             problem = problem or undo.find_rival(tx, stack, (change,))
             problem = problem or _find_downgrade(tx, stack, (target.spec,), target.number)
+            problem = problem or find_split_problem(tx, stack, (target.spec,))
         problem = problem or find_rollback_denial(tx, service, target)
     if target is None or problem:
         reason = f"not rolled back because {problem}; " + status.reason
