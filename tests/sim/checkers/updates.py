@@ -262,8 +262,11 @@ class UpdateChecker:
         if after.state is UpdateState.ROLLBACK_STARTED and before.state is UpdateState.UPDATING:
             is_next = new.revision == after.rollback_revision > after.revision == old.revision
             return is_next and after.base_revision == before.base_revision
+        # A partial rollback gives the failed member of a group the restored members' lower count.
+        is_paired = new.id in self._members and before.state.is_active and after.state.is_paused
+        count = min(old.spec.replicas, new.spec.replicas) if is_paired else old.spec.replicas
         is_same = (
-            new.spec == old.spec
+            new.spec == replace(old.spec, replicas=count)
             and new.revision == old.revision
             and after.started_at_ns == before.started_at_ns
             and after.policy == before.policy
