@@ -37,6 +37,7 @@ from skep.manager.orchestration.volumes.writers import previous_writers
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.support.ledger import build_ledger
 from tests.trace.support.events import stage
+from tests.trace.support.members import set_status
 from tests.trace.support.stacks import (
     CRASHING,
     DATA,
@@ -414,6 +415,20 @@ def test_a_replacement_that_was_placed_before_a_scale_down_does_not_start_empty(
     stage.set_availability("n1", Availability.ACTIVE)
     run(stage)
     assert [node for _, node in holders(stage, "db")] == ["n1"]
+
+
+def test_a_replacement_that_is_placed_after_a_scale_down_is_no_second_writer(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(), replicas=2))
+    for task in stage.tasks("db"):
+        set_status(stage, task, volumes=(("/data", str(task.slot) * 64),))
+    stage.deploy(shop(db(2, mounts=())))
+    while stage.step("orchestrator"):
+        pass
+    for _ in range(10):
+        stage.advance(1)
+        stage.work()
+        assert len(holders(stage, "db")) <= 1
+    assert [(task.revision, bool(task.volumes)) for task in running(stage, "db")] == [(2, True)]
 
 
 def test_the_old_name_loses_an_inherited_volume(stage: Stage) -> None:

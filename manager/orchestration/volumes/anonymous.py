@@ -76,7 +76,7 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
 
     If the slot has since stored data in another volume, the waiting task is stopped instead. Its
     replacement is then placed with that volume. The same goes for a waiting task that was placed
-    before a scale-down made the slot retain its volumes.
+    or told to start before a scale-down made the slot retain its volumes.
     """
     service, spec = tx.get(Service, task.service_id), spec_of(tx, task.service_id, task.revision)
     if service is None or spec is None or task.node_id is None:
@@ -104,8 +104,8 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
     volumes = pairs((*task.volumes, *new.items()))
     tx.update(replace(task, retains_volumes=True, volumes=volumes))
     for other in tuple(tx.tasks_of_service(service.id)):
-        if other.slot == task.slot and _would_start_empty(other):
-            stop_task(tx, other, "it would start without its slot's volumes")
+        if other.slot == task.slot and _expects_scratch(other):
+            stop_task(tx, other, "its slot now retains its anonymous volumes")
 
 
 def create_volume(tx: Transaction, service: Service, task: Task, target: str, row: Volume) -> None:
@@ -116,10 +116,14 @@ def create_volume(tx: Transaction, service: Service, task: Task, target: str, ro
     tx.create(replace(row, anonymous=mount, stack=stack_name(tx, service), owner=service.owner))
 
 
-def _would_start_empty(task: Task) -> bool:
-    """Return whether a waiting task was placed while its anonymous volumes were scratch space."""
-    is_waiting = task.is_wanted and task.node_id is not None and task.healthy_at_ns is None
-    return is_waiting and not task.retains_volumes
+def _expects_scratch(task: Task) -> bool:
+    """Return whether a waiting task was placed or told to start while it had scratch volumes.
+
+    It would start with empty volumes, or next to the task that writes to the retained ones.
+    """
+    is_decided = task.node_id is not None or task.desired_state is DesiredState.RUNNING
+    is_waiting = task.is_wanted and task.healthy_at_ns is None
+    return is_waiting and is_decided and not task.retains_volumes
 
 
 def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume | None) -> bool:
