@@ -664,7 +664,8 @@ def test_rollback_does_not_return_to_a_task_that_cannot_serve(fault: str) -> Non
     assert canaries.running(stage) == [1]
 
 
-def test_late_slots_stop_one_at_a_time_even_if_the_first_fails(stage: Stage) -> None:
+def fail_first_late_slot(stage: Stage) -> Task:
+    """Complete an update without two slots, fail one, and return the other one's old task."""
     stage.register("n3")
     policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST, healthy_deadline_ns=8 * SECOND_NS)
     stage.create(service("web", mode=ServiceMode.GLOBAL, update=policy))
@@ -681,5 +682,23 @@ def test_late_slots_stop_one_at_a_time_even_if_the_first_fails(stage: Stage) -> 
         stage.advance(2.0)
         stage.work(lambda _, state: TaskState.FAILED if state is TaskState.RUNNING else state)
     assert count_running(stage, "web") == 2
+    return next(task for task in stage.tasks() if task.is_wanted and task.revision == 1)
+
+
+@pytest.mark.parametrize("does_second_crash", [False, True])
+def test_late_slots_stop_one_at_a_time_even_if_the_first_fails(
+    stage: Stage, does_second_crash: bool
+) -> None:
+    old = fail_first_late_slot(stage)
+    if does_second_crash:
+        stage.report(old, TaskState.FAILED)
     run(stage, 90)
     assert [task.revision for task in stage.tasks() if task.is_wanted] == [2, 2, 2]
+
+
+def test_failed_slot_on_a_lost_node_holds_up_no_late_slot(stage: Stage) -> None:
+    old = fail_first_late_slot(stage)
+    stage.run()
+    stage.kill_node("n2" if old.node_id == "n3" else "n3")
+    run(stage, 90)
+    assert [t.revision for t in stage.tasks() if t.is_wanted and t.slot == old.slot] == [2]

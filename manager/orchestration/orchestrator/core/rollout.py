@@ -235,7 +235,7 @@ class _Rollout:
         busy = {u.slot.number for u in self._updates if u.is_busy or u.phase in on_trial}
         # A failure that comes too late to pause the update holds up the remaining slots instead.
         down = (slot.current for slot in self._select(Phase.FAILED) if not slot.is_serving)
-        retrying = {task.slot for task in down if task.is_wanted and may_be_placed(task)}
+        retrying = {t.slot for t in down if t.is_wanted and may_be_placed(t) and not t.lost_at_ns}
         busy |= retrying.difference(self._status.failed_slots)
         return max((self._status.policy.parallelism or _UNLIMITED) - len(busy) - taken, 0)
 
@@ -250,9 +250,9 @@ class _Rollout:
         return 0 if busy is None else self.count_free(taken + len(busy - own))
 
     def _count_urgent(self, slots: Iterable[Slot]) -> int:
-        """Count the slots that a rollback restores regardless of parallelism, as they are down."""
-        is_rollback = self._status.state is UpdateState.ROLLBACK_STARTED
-        return sum(not slot.is_serving for slot in slots) if is_rollback else 0
+        """Count the down slots. Only an unfinished update makes them wait for their turn."""
+        is_updating = self._status.state is UpdateState.UPDATING
+        return 0 if is_updating else sum(not slot.is_serving for slot in slots)
 
     def _choose(self, outdated: list[Slot], free: int, preparing: int) -> list[Slot]:
         """Choose which outdated slots to update next.
