@@ -419,7 +419,7 @@ class UpdateChecker:
         """Return whether a slot's latest task cannot be placed.
 
         That is the case if its previous node is unschedulable, full or unable to start it, if
-        another slot holds the ports there, if no node has its devices or meets its affinity rules,
+        other slots have taken its place, if no node has its devices or meets its affinity rules,
         or if its constraints exclude the node that has its data.
         """
         tasks = sorted(self._slots(service)[slot], key=lambda task: task.created_at_ns)
@@ -448,13 +448,16 @@ class UpdateChecker:
             return True
         if node is not None and node.find_outage(service.spec.task.engine) is not None:
             return True
-        return self._takes_no_tasks(placed[-1]) or (
-            has_host_port(service.spec)
-            and any(
-                task.node_id == placed[-1] and not task.is_terminal
-                for task in self._tasks[service.id].values()
-            )
-        )
+        return self._takes_no_tasks(placed[-1]) or self._is_occupied(service, slot, placed[-1])
+
+    def _is_occupied(self, service: Service, slot: int, node_id: NodeId) -> bool:
+        """Return whether a service's tasks hold its ports on a node, or reach its replica limit."""
+        tasks = self._tasks[service.id].values()
+        slots = {task.slot for task in tasks if task.node_id == node_id and not task.is_terminal}
+        if has_host_port(service.spec):
+            return bool(slots)
+        limit = service.spec.task.placement.max_replicas_per_node
+        return limit is not None and len(slots - {slot}) >= limit
 
     def _awaits_owner(self, service: Service, tasks: Sequence[Task]) -> bool:
         """Return whether a slot waits for its owner to serve, or to be replaced by an update."""
