@@ -32,6 +32,7 @@ from tests.trace.support.events import stage
 from tests.trace.support.members import set_status
 from tests.trace.support.stacks import count_running, run, service
 from tests.trace.support.stage import Behavior, Stage, run_sync, spec
+from skep.domain.rows.holds import ServiceHold
 
 __all__ = ["stage"]
 
@@ -685,13 +686,21 @@ def fail_first_late_slot(stage: Stage) -> Task:
     return next(task for task in stage.tasks() if task.is_wanted and task.revision == 1)
 
 
-@pytest.mark.parametrize("does_second_crash", [False, True])
-def test_late_slots_stop_one_at_a_time_even_if_the_first_fails(
-    stage: Stage, does_second_crash: bool
-) -> None:
+@pytest.mark.parametrize("event", ["none", "crash", "removal", "hold"])
+def test_late_slot_is_updated_after_waiting_for_a_failing_slot(stage: Stage, event: str) -> None:
+    def set_holds(*holds: ServiceHold) -> None:
+        stage.store.commit(lambda tx: tx.update(replace(stage.service(), holds=holds)))
+        stage.run()
+
     old = fail_first_late_slot(stage)
-    if does_second_crash:
-        stage.report(old, TaskState.FAILED)
+    match event:
+        case "crash":
+            stage.report(old, TaskState.FAILED)
+        case "removal":
+            stage.remove_task(stage.task(old.name).id)
+        case "hold":
+            set_holds(ServiceHold(operation_id="o", reason="held", slots=(old.slot,)))
+            set_holds()
     run(stage, 90)
     assert [task.revision for task in stage.tasks() if task.is_wanted] == [2, 2, 2]
 

@@ -88,7 +88,7 @@ def advance_update(
         return UpdateStep()
     if status.state.is_active:
         return _Rollout(snapshot, status, slots.values(), plan).advance(count)
-    if snapshot.instances and (missed := [s for s in slots.values() if _was_missed(s, status)]):
+    if missed := [slot for slot in slots.values() if _was_missed(slot, status)]:
         for slot in missed:
             _update_slot(snapshot, slot, status.policy, plan)
         return UpdateStep({slot.number for slot in missed})
@@ -99,15 +99,14 @@ def advance_update(
 
 
 def _was_missed(slot: Slot, status: UpdateStatus) -> bool:
-    """Return whether a dependent's slot serves an earlier revision, and has not tried the new one.
+    """Return whether a slot serves an earlier revision, and has not tried the new one.
 
-    Its instance was lost during the update, or its successor was stopped along with an owner.
+    Its instance was lost during the update, or a user, a hold or an owner stopped its successor.
     """
+    if slot.current.revision == slot.target or slot.number in status.failed_slots:
+        return False
     last = slot.tasks[-1]
-    has_failed = slot.number in status.failed_slots or (
-        last.revision == slot.target and last.status.state in EXITS
-    )
-    return slot.is_serving and slot.current.revision != slot.target and not has_failed
+    return slot.is_serving and not (last.revision == slot.target and last.status.state in EXITS)
 
 
 class _Rollout:
