@@ -7,6 +7,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.session import TaskReport
+from skep.domain.rows.holds import ServiceHold
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import TaskState
@@ -32,7 +33,6 @@ from tests.trace.support.events import stage
 from tests.trace.support.members import set_status
 from tests.trace.support.stacks import count_running, run, service
 from tests.trace.support.stage import Behavior, Stage, run_sync, spec
-from skep.domain.rows.holds import ServiceHold
 
 __all__ = ["stage"]
 
@@ -711,3 +711,14 @@ def test_failed_slot_on_a_lost_node_holds_up_no_late_slot(stage: Stage) -> None:
     stage.kill_node("n2" if old.node_id == "n3" else "n3")
     run(stage, 90)
     assert [t.revision for t in stage.tasks() if t.is_wanted and t.slot == old.slot] == [2]
+
+
+def test_slot_with_two_tasks_counts_once_toward_the_replica_limit(stage: Stage) -> None:
+    stage.set_availability("n2", Availability.DRAIN)
+    stage.create(service("web", replicas=2, placement=Placement(max_replicas_per_node=2)))
+    run(stage)
+    stage.restart_task(stage.task("web.1").id)
+    stage.settle()
+    stage.fail("web.2")
+    stage.settle()
+    assert [task.node_id for task in stage.tasks() if task.is_wanted] == ["n1"] * 3

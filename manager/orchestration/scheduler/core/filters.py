@@ -134,7 +134,8 @@ def _is_below_max_replicas(load: NodeLoad, requirements: TaskRequirements) -> bo
     limit = requirements.spec.placement.max_replicas_per_node
     if limit is None:
         return True
-    return load.active(requirements.task.service_id).excluding(requirements.task.run_slot) < limit
+    slots = load.active(requirements.task.service_id).by_slot
+    return len(slots) - (requirements.task.run_slot in slots) < limit
 
 
 COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
