@@ -230,6 +230,10 @@ class DataChecker:
             holder = self._holder(process, mounted, process.task.slot)
             is_retained = is_single or holder in self._written
             if mounted.source or (is_retained and not self._is_scratch(process, mounted)):
+                if is_single and not mounted.source:
+                    # An anonymous volume belongs to one slot at a time, whose number may change.
+                    entries = self._written.items()
+                    self._written = {k: at for k, at in entries if at[0] is not mounted.directory}
                 self._written[holder] = written
                 if is_single:
                     self._written[self._holder(process, mounted, _SINGLE)] = written
