@@ -11,6 +11,7 @@ from random import Random
 from skep.client import Cluster
 from skep.client.errors import ClientError
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.groups import owners_of
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.options.option import with_value
 from skep.domain.rows.nodes import Availability
@@ -28,6 +29,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
 )
 from skep.domain.spec.storage import SHARED, Mount, MountKind
+from skep.manager.orchestration.services.group_rules import list_final_specs
 from tests.sim.cluster.cluster import SimCluster, calm_workers, errors_are_problems, make_nemesis
 from tests.sim.cluster.groups import build_member, converge, list_problems
 from tests.sim.cluster.lifecycle import read_tables
@@ -177,11 +179,19 @@ class GroupOperator:
             await self._client.nodes.update(worker.name, availability=Availability.ACTIVE)
 
     def _list_placeable(self) -> dict[str, ServiceSpec]:
-        """Return the last accepted specs, without the constraints that may exclude their data."""
-        stack = read_tables(self._cluster).named(Stack, STACK)
+        """Return the last accepted specs, without the constraints that may exclude their data.
+
+        A service that was rolled back by hand keeps its owners, because it could not return to the
+        declared ones in a release that also updates them.
+        """
+        tables = read_tables(self._cluster)
+        stack = tables.named(Stack, STACK)
         assert stack is not None
-        specs = stack.spec.services
-        return {spec.name: with_value(spec, "task.placement", Placement()) for spec in specs}
+        specs = {s.name: with_value(s, "task.placement", Placement()) for s in stack.spec.services}
+        for name, spec in list_final_specs(tables, stack).items():
+            if specs.keys() >= {name, *owners_of(spec)}:
+                specs[name] = with_value(specs[name], "task.run.container", spec.task.run.container)
+        return specs
 
     @contextlib.contextmanager
     def _tolerate_errors(self) -> Generator[None]:
