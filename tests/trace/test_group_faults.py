@@ -257,6 +257,25 @@ def test_scale_down_during_a_move_leaves_scratch_volumes_behind(stage: Stage) ->
     assert stage.task("app.1").volumes == (("/data", "b" * 64),)
 
 
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_joining_service_retains_no_volume_away_from_its_group(
+    stage: Stage, is_prepared: bool
+) -> None:
+    owner = vpn(mounts=(DATA,), placement=Placement(constraints=("node.hostname == n1",)))
+    away, scratch = Placement(constraints=("node.hostname == n2",)), (replace(DATA, source=""),)
+    stage.deploy(
+        shop(owner, vpn(1, "app", replicas=1 if is_prepared else 2, mounts=scratch, placement=away))
+    )
+    run(stage, stalled=["app"] * is_prepared)
+    set_status(stage, stage.task("app.1"), volumes=(("/data", "a" * 64),))
+    stage.deploy(shop(owner, app(mounts=scratch)))
+    stage.settle()
+    set_status(stage, live(stage, "app")[-1], volumes=(("/data", "b" * 64),))
+    run(stage)
+    assert_paired(stage, 1)
+    assert live(stage, "app")[0].volumes == (("/data", "b" * 64),)
+
+
 CONF = replace(DATA, source="conf")
 SPLIT = "their data is on different nodes .* 'skep volume move data n2'"
 

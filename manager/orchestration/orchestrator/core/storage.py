@@ -13,6 +13,7 @@ from functools import partial
 
 from skep.domain.base import replace
 from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.groups import owner_of
 from skep.domain.rows.ledger import Binding
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume
@@ -51,12 +52,12 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
     # After a scale-down, wait until the remaining slot has been determined. Other data may give
     # precedence to a slot that is not running.
     has_one_slot = len({t.slot for t in tasks if t.desired_state is not DesiredState.REMOVE}) == 1
-    tasks = [task for task in tasks if _may_own_data(service, task)]
+    tasks = [task for task in tasks if _may_own_data(tx, service, task)]
     unrecorded = [
         task
         for task in desired
         if _is_unrecorded(service, task) and (task.retains_volumes or has_one_slot)
-        if _may_own_data(service, task)
+        if _may_own_data(tx, service, task)
     ]
     for task in unrecorded:
         _adopt_from_predecessor(tx, task, tasks, new_id)
@@ -65,8 +66,11 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
         _mark_network_mounts(tx, desired)
 
 
-def _may_own_data(service: Service, task: Task) -> bool:
-    """Return False for the revision of a canary release that yields to single-writer storage."""
+def _may_own_data(tx: Transaction, service: Service, task: Task) -> bool:
+    """Return False for a task that yields to the data of its new group, or of another revision."""
+    is_joining = bool(owner_of(service.spec)) and not task.owner_task_ids
+    if is_joining and _has_data_elsewhere(tx, task, tx.all(Volume)):
+        return False
     status, canary = service.update, service.canary
     if status is not None and task.revision in status.retired_revisions:
         return False
@@ -92,18 +96,19 @@ def _adopt_from_predecessor(
     if spec is None or not may_retain_anonymous_volumes(spec) or not old.status.volumes:
         return
     is_usable = old.desired_state is not DesiredState.REMOVE and tx.get(Node, old.node_id or "")
-    if is_usable and not _has_moved_away(tx, old):
+    moved = (volume for volume in tx.all(Volume) if volume.is_moved)
+    if is_usable and not _has_data_elsewhere(tx, old, moved):
         record_volumes(tx, old, new_id)
 
 
-def _has_moved_away(tx: Transaction, task: Task) -> bool:
-    """Return whether a move has taken a slot's other data, so no node could provide all of it."""
+def _has_data_elsewhere(tx: Transaction, task: Task, volumes: Iterable[Volume]) -> bool:
+    """Return whether a task's slot, in any member of its group, uses `volumes` on another node."""
     root = name_root(tx, task.service_name)
-    moved = (at for volume in tx.all(Volume) if volume.is_moved for at in volume.ledger.usable)
+    locations = (at for volume in volumes for at in volume.ledger.usable if not at.is_network)
     return any(
         at.node_id != task.node_id
         and (name_root(tx, at.service_name), at.slot) == (root, task.slot)
-        for at in moved
+        for at in locations
     )
 
 
