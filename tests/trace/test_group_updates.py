@@ -24,6 +24,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.tasktext import reveal
+from skep.errors import CallError
 from tests.trace.support.events import stage, status_of
 from tests.trace.support.groups import (
     GIB,
@@ -310,3 +311,18 @@ def test_late_slot_of_a_joining_service_serves_until_its_successor_is_ready(
         stage.report(successor, TaskState.REJECTED, "no such image")
     run(stage)
     assert sorted(versions(stage, "app")) == [1 if is_rejected else 2, 2]
+
+
+def test_scale_up_gives_a_pruned_member_no_second_writer(stage: Stage) -> None:
+    deploy(stage, vpn(), app(mounts=(DATA,)))
+    with pytest.raises(CallError, match="vpn and app share namespaces and scale together"):
+        stage.deploy(shop(vpn(replicas=2)), prune=True)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_failed_scaling_restores_the_count_of_a_pruned_member(stage: Stage, count: int) -> None:
+    deploy(stage, vpn(replicas=2), app(replicas=2))
+    deploy(stage, vpn(replicas=count), vpn(CRASHING, "web"), prune=True)
+    run(stage, 400)
+    assert stage.service("app").spec.replicas == 2
+    assert_paired(stage, 2)

@@ -264,7 +264,7 @@ class _Deploy:
                 written[spec.name] = self._write_service(stack, spec, field)
         before = {name: rows[name] for name, is_changed in written.items() if is_changed}
         for service in filter(None, (tx.named(Service, name) for name in before)):
-            groups.scale_partners(tx, service, {*rows, *removed})
+            groups.scale_partners(tx, service, rows, removed)
             start_owners(tx, service)
         stored = tx.base.get(Stack, stack.id)
         is_revised = stored is None or stored.revision != stack.revision

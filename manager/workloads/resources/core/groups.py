@@ -157,14 +157,19 @@ def _check_autoscaled_writers(view: View, before: Specs, after: Specs) -> None:
                 raise failed_precondition(f"{spec.name} is autoscaled with {lead.name}: {problem}")
 
 
-def scale_partners(tx: Transaction, service: Service, skipped: Container[str] = ()) -> list[str]:
+def scale_partners(
+    tx: Transaction, service: Service, skipped: Container[str] = (), pruned: Container[str] = ()
+) -> list[str]:
     """Give a service's partners its replica count, and return the names of those that changed.
+
+    A `pruned` partner runs in every slot until it is removed, but a rollback may need its count.
 
     Raises:
         CallError: A partner cannot have that count.
     """
     count = service.spec.replicas
     rows = [row for row in group_rules.list_unpaired(tx, service) if row.name not in skipped]
+    rows = [row for row in rows if row.name not in pruned or row.spec.replicas < count]
     for row in rows:
         spec = replace(row.spec, replicas=count)
         if problem := scaling_error(row.spec, count) or find_writer_problem(tx, row, spec):

@@ -391,7 +391,7 @@ def apply_change(
         if stack.update is not None and list_unpaired(tx, new):
             # Its group was scaled while the change was waiting.
             waiting = (item.name for item in stack.update.services if item.is_waiting)
-            scale_partners(tx, new, {*waiting, *stack.update.removed})
+            scale_partners(tx, new, set(waiting), stack.update.removed)
     except (CallError, Rejected) as error:
         return str(error)
     return ""
