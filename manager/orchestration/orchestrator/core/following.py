@@ -214,7 +214,8 @@ def _choose_primary_revisions(
         return () if has_failed or is_late else (target,)
     if slot is not None:
         return ()
-    started = [task for task in snapshot.tasks_in_slot(number) if _was_started(task)]
+    tasks = (task for task in snapshot.tasks_in_slot(number) if not task.is_canceled)
+    started = [task for task in tasks if task.desired_state is not DesiredState.READY]
     last = sort_by_age(started)[-1] if started else None
     is_kept = last is not None and (status.state.is_active or last.healthy_at_ns is not None)
     revision = last.revision if last and is_kept else find_stable_revision(snapshot)
@@ -245,10 +246,6 @@ def _is_updated_with_owner(membership: Membership) -> bool:
     own = membership.service.update
     states = (UpdateState.UPDATING, own.state) if own and own.state.is_active else ()
     return any(row.update and row.update.state in states for row in membership.upstream)
-
-
-def _was_started(task: Task) -> bool:
-    return task.desired_state is not DesiredState.READY and not task.is_canceled
 
 
 def _is_outdated(track: Track, slot: Slot, revisions: Sequence[int]) -> bool:

@@ -173,10 +173,8 @@ def scale_partners(
     for row in rows:
         spec = replace(row.spec, replicas=count)
         if problem := scaling_error(row.spec, count) or find_writer_problem(tx, row, spec):
-            message = (
-                f"{service.name} and {row.name} share namespaces and scale together: {problem}"
-            )
-            rejections.reject(tx, failed_precondition(message))
+            rule = f"{service.name} and {row.name} share namespaces and scale together"
+            rejections.reject(tx, failed_precondition(f"{rule}: {problem}"))
         check_members(tx, stack_name(tx, row), {"spec": spec})
         scale(tx, row, count)
     return [row.name for row in rows]
