@@ -95,7 +95,9 @@ async def _run(world: World, *, is_calm: bool) -> None:
 def _draw_mounts(name: str, rng: Random) -> tuple[Mount, ...]:
     """Return no mounts, or a volume to which one task at a time may write."""
     local = Mount(kind=MountKind.VOLUME, target=DATA, source=name + "-{{.Task.Slot}}")
-    choices = local, local, replace(local, driver=SHARED), replace(local, source="")
+    # With the same target, a member that replaces another would count as its rename.
+    anonymous = replace(local, source="", target=f"{DATA}/{name}")
+    choices = local, local, replace(local, driver=SHARED), anonymous
     return (rng.choice(choices),) if rng.random() < 0.5 else ()
 
 
