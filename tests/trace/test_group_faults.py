@@ -381,3 +381,18 @@ def test_instance_moves_while_its_owners_update_is_busy_elsewhere(stage: Stage) 
     (moved,) = (task for task in live(stage, "app") if task.slot == old.slot)
     assert is_serving(moved)
     assert moved.node_id != old.node_id
+
+
+def test_rollback_waits_for_a_slot_whose_earlier_task_was_never_placed(stage: Stage) -> None:
+    deploy(stage, vpn(mounts=(DATA,)), app())
+    stage.set_availability("n1", Availability.DRAIN)
+    run(stage)
+    update(stage, vpn(2, "app"))
+    run(stage, 2, stalled=["app"])
+    stage.set_availability("n1", Availability.ACTIVE)
+    stage.roll_back("app")
+    run(stage, 4, stalled=["app"])
+    assert status_of(stage, "app").state is UpdateState.ROLLBACK_STARTED
+    run(stage)
+    assert status_of(stage, "app").state is UpdateState.ROLLBACK_COMPLETED
+    assert_paired(stage, 1)

@@ -397,9 +397,9 @@ def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
 
 
 def _was_alive(task: Task, at_ns: int) -> bool:
-    return task.created_at_ns < at_ns and (
-        task.finished_at_ns is None or task.finished_at_ns >= at_ns
-    )
+    # A task that was stopped before it was placed has no finish time.
+    has_ended = task.is_terminal and (task.finished_at_ns or task.updated_at_ns) < at_ns
+    return task.created_at_ns < at_ns and not has_ended
 
 
 def _healthy_update(
