@@ -462,7 +462,8 @@ class UpdateChecker:
     def _awaits_owner(self, service: Service, tasks: Sequence[Task]) -> bool:
         """Return whether a slot waits for its owner to serve, or to be replaced by an update."""
         is_empty, last = not any(task.is_wanted for task in tasks), tasks[-1]
-        if (is_empty or not last.status.is_up) and not all(map(self._serves, last.owner_task_ids)):
+        is_down = is_empty or not last.status.is_up or last.lost_at_ns is not None
+        if is_down and not all(map(self._serves, last.owner_task_ids)):
             return True
         return is_empty and self._has_updating_owner(service)
 
