@@ -15,9 +15,9 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.problems import Phase
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.service import FailureAction, Placement, Resources, UpdatePolicy
+from skep.domain.spec.service import FailureAction, Placement, Resources, ServiceMode, UpdatePolicy
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
@@ -396,3 +396,26 @@ def test_rollback_waits_for_a_slot_whose_earlier_task_was_never_placed(stage: St
     run(stage)
     assert status_of(stage, "app").state is UpdateState.ROLLBACK_COMPLETED
     assert_paired(stage, 1)
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_global_service_joins_an_owner_with_other_slot_numbers(
+    stage: Stage, has_data: bool
+) -> None:
+    def check_writers(_: object) -> None:
+        tasks = [t for t in live(stage, "app") if t.desired_state is DesiredState.RUNNING]
+        nodes = [task.node_id for task in tasks if task.node_id]
+        assert not has_data or len(nodes) == len(set(nodes))
+
+    options: dict[str, Any] = {"mode": ServiceMode.GLOBAL, "mounts": (DATA,) if has_data else ()}
+    owner = vpn(mode=ServiceMode.GLOBAL)
+    deploy(stage, owner)
+    second_node = Placement(constraints=("node.hostname == n2",))
+    deploy(stage, owner, vpn(1, "app", placement=second_node, **options))
+    deploy(stage, owner, vpn(1, "app", **options))
+    assert [task.node_id for task in live(stage, "app")] == ["n2", "n1"]
+    stage.store.subscribe(check_writers)
+    deploy(stage, owner, app(2, **options))
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
+    assert_paired(stage, 2)
+    assert [task.name for task in live(stage, "app")] == ["app.n1", "app.n2"]

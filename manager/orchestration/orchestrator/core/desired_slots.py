@@ -101,9 +101,18 @@ def _paired(snapshot: Snapshot, membership: Membership, slots: Mapping[int, Slot
         )
     else:
         is_early = not snapshot.spec.mode.is_counted or snapshot.spec.replicas > 0
+    # A global service may have given a number to another node than the root has. The next task on
+    # that node would be in another slot, and would not wait for this one.
+    misplaced = {
+        number
+        for number, slot in slots.items()
+        if desired.get(number) not in (None, slot.current.pinned_node_id, slot.current.node_id)
+        and snapshot.is_exclusive_to_slot
+    }
     retained = {
         number: slot
         for number, slot in slots.items()
+        if number not in misplaced
         if number in desired
         or (is_early and membership.has_other_owner(slot.current))
         # An owner may be keeping the slot for the same reason.

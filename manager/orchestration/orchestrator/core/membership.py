@@ -172,7 +172,11 @@ class Membership:
                 if old.revision == task.revision and old.owner_task_ids and self.has_owners(old):
                     return replace(task, owner_task_ids=old.owner_task_ids)
             task = replace(task, revision=self.service.task_revision)
-        return task if instance is None else replace(task, owner_task_ids=(instance.owner_id,))
+        if instance is None:
+            return task
+        # A global service that is joining may have used this slot's number for another node.
+        node_id = instance.root.pinned_node_id
+        return replace(task, owner_task_ids=(instance.owner_id,), pinned_node_id=node_id)
 
     def list_watched(self, tasks: Iterable[Task]) -> list[ServiceId]:
         """Return the other services whose changes affect this one, given its tasks."""

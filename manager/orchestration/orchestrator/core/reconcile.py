@@ -170,6 +170,8 @@ def _reconcile_dependent(snapshot: Snapshot, membership: Membership, plan: Plan)
     """Reconcile a dependent in each instance. Only the primary instances take part in updates."""
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
     snapshot = _remove_surplus(snapshot, slots, desired_slots(snapshot, slots), plan)
+    if any(number in snapshot.surplus for number in membership.instances):
+        return plan  # The next pass fills these slots again.
     tracks = following.split_instances(snapshot, membership)
     primary, *others = following.follow_owners(snapshot, membership, tracks, plan)
     for track in others:

@@ -704,7 +704,8 @@ class Snapshot:
         )
         if self.membership is None:
             return task
-        return self.membership.bind(task, self.instances.get(slot), self.tasks_in_slot(slot))
+        earlier = (old for old in self.tasks_in_slot(slot) if old.pinned_node_id == pinned_node_id)
+        return self.membership.bind(task, self.instances.get(slot), earlier)
 
 
 def _find_network_owner(spec: ServiceSpec) -> str:
