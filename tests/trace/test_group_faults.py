@@ -17,7 +17,14 @@ from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
-from skep.domain.spec.service import FailureAction, Placement, Resources, ServiceMode, UpdatePolicy
+from skep.domain.spec.service import (
+    FailureAction,
+    Placement,
+    Resources,
+    ServiceMode,
+    ServiceSpec,
+    UpdatePolicy,
+)
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
@@ -398,6 +405,16 @@ def test_rollback_waits_for_a_slot_whose_earlier_task_was_never_placed(stage: St
     assert_paired(stage, 1)
 
 
+def deploy_with_swapped_slots(stage: Stage, spec: ServiceSpec) -> ServiceSpec:
+    """Deploy a global service next to one that numbers the nodes differently, and return that."""
+    owner = vpn(mode=ServiceMode.GLOBAL)
+    second_node = Placement(constraints=("node.hostname == n2",))
+    deploy(stage, owner, with_value(spec, "task.placement", second_node))
+    deploy(stage, owner, spec)
+    assert [t.node_id for t in live(stage, "vpn") + live(stage, "app")] == ["n1", "n2", "n2", "n1"]
+    return owner
+
+
 @pytest.mark.parametrize("has_data", [False, True])
 def test_global_service_joins_an_owner_with_other_slot_numbers(
     stage: Stage, has_data: bool
@@ -408,14 +425,23 @@ def test_global_service_joins_an_owner_with_other_slot_numbers(
         assert not has_data or len(nodes) == len(set(nodes))
 
     options: dict[str, Any] = {"mode": ServiceMode.GLOBAL, "mounts": (DATA,) if has_data else ()}
-    owner = vpn(mode=ServiceMode.GLOBAL)
-    deploy(stage, owner)
-    second_node = Placement(constraints=("node.hostname == n2",))
-    deploy(stage, owner, vpn(1, "app", placement=second_node, **options))
-    deploy(stage, owner, vpn(1, "app", **options))
-    assert [task.node_id for task in live(stage, "app")] == ["n2", "n1"]
+    owner = deploy_with_swapped_slots(stage, vpn(1, "app", **options))
     stage.store.subscribe(check_writers)
     deploy(stage, owner, app(2, **options))
     assert status_of(stage, "app").state is UpdateState.COMPLETED
     assert_paired(stage, 2)
     assert [task.name for task in live(stage, "app")] == ["app.n1", "app.n2"]
+
+
+@pytest.mark.parametrize("version", [1, 3])
+@pytest.mark.parametrize("delay_s", [0, 999], ids=["joined", "halfway"])
+def test_global_service_has_one_slot_per_node_after_leaving_a_group(
+    stage: Stage, delay_s: int, version: int
+) -> None:
+    owner = deploy_with_swapped_slots(stage, vpn(1, "app", mode=ServiceMode.GLOBAL))
+    deploy(stage, owner, app(2, mode=owner.mode, update=UpdatePolicy(delay_ns=delay_s * SECOND_NS)))
+    deploy(stage, owner, vpn(version, "app", mode=owner.mode))
+    for availability in (Availability.DRAIN, Availability.ACTIVE):
+        stage.set_availability("n2", availability)
+        run(stage)
+    assert sorted(task.name for task in live(stage, "app")) == ["app.n1", "app.n2"]

@@ -2,7 +2,7 @@
 
 `reconcile` calls `desired_slots` at the start of each pass. A replicated service has a fixed number
 of slots, which the scheduler places. A global service has one slot on each eligible node, and that
-slot never moves:
+slot moves only if the service joins a group:
 
 - Its task stops when the node is drained, is removed, or no longer meets the constraints.
 - A paused node keeps its task but does not get a new one.
@@ -25,7 +25,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.writers import find_contested_storage
 from skep.manager.orchestration.orchestrator.core.membership import Membership
-from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up
+from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up, sort_by_age
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
 
@@ -178,6 +178,11 @@ def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     retained: dict[int, Slot] = {}
     surplus: dict[int, str] = {}
     revision = revision_for_new_slots(snapshot)
+    # Joining a group moves slots to the root's nodes one by one. If that is undone halfway, a node
+    # has two slots, and keeps the one with the oldest task.
+    oldest = sort_by_age((*slot.predecessors, slot.current)[0] for slot in slots.values())
+    by_node = {task.pinned_node_id: task.slot for task in reversed(oldest)}
+    duplicates = slots.keys() - by_node.values()
     for number, slot in slots.items():
         node = snapshot.nodes.get(slot.current.pinned_node_id or NodeId(""))
         slot_revision = slot.current.revision if slot.current.is_wanted else revision
@@ -188,17 +193,18 @@ def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
             else snapshot.unfit_reason(node, slot_revision, is_placed=is_placed)
             or _find_departed_dependent(snapshot, number, node.id)
         )
-        if reason is None:
+        if number in duplicates:
+            surplus[number] = "its node has another slot"
+        elif reason is None:
             retained[number] = slot
         elif node is None or not is_given_up(slot.current):
             surplus[number] = reason
         # Slots that completed or stopped restarting stay that way when their node becomes eligible
         # again.
-    has_slot = {slot.current.pinned_node_id for slot in slots.values()}
-    nodes_without_slot = eligible_nodes(snapshot, has_slot, revision)
+    nodes_without_slot = eligible_nodes(snapshot, by_node, revision)
     # If a node's slot was just removed, reuse its number, because the old task may still be
     # stopping.
-    numbers = {task.pinned_node_id: task.slot for task in snapshot.tasks}
+    numbers = {task.pinned_node_id: task.slot for task in snapshot.tasks if task.slot not in slots}
     free = _free_numbers({task.slot for task in snapshot.tasks})
     return DesiredSlots(
         retained, {numbers.get(id_) or next(free): id_ for id_ in nodes_without_slot}, surplus
