@@ -17,6 +17,7 @@ from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import (
     FailureAction,
     Placement,
@@ -445,3 +446,20 @@ def test_global_service_has_one_slot_per_node_after_leaving_a_group(
         stage.set_availability("n2", availability)
         run(stage)
     assert sorted(task.name for task in live(stage, "app")) == ["app.n1", "app.n2"]
+
+
+def test_global_service_takes_a_writer_along_into_a_group(stage: Stage) -> None:
+    def check_writers(_: object) -> None:
+        tasks = [t for t in live(stage, "logs") if t.desired_state is DesiredState.RUNNING]
+        assert len(tasks) == len({task.name for task in tasks})
+
+    alone = vpn(1, "app", mode=ServiceMode.GLOBAL)
+    logs = vpn(
+        1, "logs", mode=alone.mode, container=ContainerSpec(pid="service:app"), mounts=(DATA,)
+    )
+    owner = deploy_with_swapped_slots(stage, alone)
+    deploy(stage, owner, alone, logs)
+    stage.store.subscribe(check_writers)
+    deploy(stage, owner, app(2, mode=alone.mode), logs)
+    assert_paired(stage, 2)
+    assert_paired(stage, 2, "app", "logs")

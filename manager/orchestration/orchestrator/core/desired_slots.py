@@ -107,7 +107,7 @@ def _paired(snapshot: Snapshot, membership: Membership, slots: Mapping[int, Slot
         number
         for number, slot in slots.items()
         if desired.get(number) not in (None, slot.current.pinned_node_id, slot.current.node_id)
-        and snapshot.is_exclusive_to_slot
+        if snapshot.has_single_writers and not membership.has_current_owner(slot.current.revision)
     }
     retained = {
         number: slot
