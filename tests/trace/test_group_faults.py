@@ -29,7 +29,11 @@ from skep.domain.spec.service import (
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import restart_stack, stop_stack
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.endpoints.core.projection import _with_incomplete_instances
+from skep.manager.orchestration.orchestrator.core import snapshot
+from skep.manager.orchestration.orchestrator.core.reconcile import reconcile
+from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from skep.manager.orchestration.services.stopped import as_stopped
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support import moves
@@ -406,12 +410,41 @@ def test_rollback_waits_for_a_slot_whose_earlier_task_was_never_placed(stage: St
     assert_paired(stage, 1)
 
 
+SECOND_NODE = Placement(constraints=("node.hostname == n2",))
+
+
+def test_global_service_keeps_serving_on_each_node_while_it_joins(stage: Stage) -> None:
+    owner, alone = vpn(mode=ServiceMode.GLOBAL), vpn(1, "app", mode=ServiceMode.GLOBAL)
+    deploy(stage, owner, with_value(alone, "task.placement", SECOND_NODE))
+    deploy(stage, owner, alone)
+    counts: set[int] = set()
+    stage.store.subscribe(
+        lambda _: counts.add(len({t.node_id for t in live(stage, "app") if t.is_available}))
+    )
+    deploy(stage, owner, app(2, mode=owner.mode))
+    assert_paired(stage, 2)
+    assert counts == {2}
+
+
+def test_plan_is_not_reused_after_another_global_service_has_numbered_nodes(stage: Stage) -> None:
+    stage.deploy(shop(vpn(mode=ServiceMode.GLOBAL), vpn(1, "app", mode=ServiceMode.GLOBAL)))
+    tables = stage.store.tables
+    earlier = read_snapshot(tables, stage.service("app"), 0)
+    assert reconcile(earlier).created
+    tx = Transaction(tables, 0)
+    assert read_snapshot(tx, earlier.service, 0).can_reuse_plan(earlier)
+    tx.create(reconcile(read_snapshot(tx, stage.service("vpn"), 0, lambda: "t")).created[0])
+    assert not read_snapshot(tx, earlier.service, 0).can_reuse_plan(earlier)
+
+
 def deploy_with_swapped_slots(stage: Stage, spec: ServiceSpec) -> ServiceSpec:
     """Deploy a global service next to one that numbers the nodes differently, and return that."""
     owner = vpn(mode=ServiceMode.GLOBAL)
-    second_node = Placement(constraints=("node.hostname == n2",))
-    deploy(stage, owner, with_value(spec, "task.placement", second_node))
-    deploy(stage, owner, spec)
+    with pytest.MonkeyPatch.context() as patch:
+        # In 0.4.0, each service chose its numbers alone.
+        patch.setattr(snapshot, "_read_stack_slots", lambda *_: {})
+        deploy(stage, owner, with_value(spec, "task.placement", SECOND_NODE))
+        deploy(stage, owner, spec)
     assert [t.node_id for t in live(stage, "vpn") + live(stage, "app")] == ["n1", "n2", "n2", "n1"]
     return owner
 

@@ -2,7 +2,7 @@
 
 `reconcile` calls `desired_slots` at the start of each pass. A replicated service has a fixed number
 of slots, which the scheduler places. A global service has one slot on each eligible node, and that
-slot moves only if the service joins a group:
+slot moves only if the service joins a group that numbers the nodes differently:
 
 - Its task stops when the node is drained, is removed, or no longer meets the constraints.
 - A paused node keeps its task but does not get a new one.
@@ -15,7 +15,7 @@ A dependent has the slots of its group's root, in either mode.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, replace
@@ -201,14 +201,23 @@ def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
             surplus[number] = reason
         # Slots that completed or stopped restarting stay that way when their node becomes eligible
         # again.
-    nodes_without_slot = eligible_nodes(snapshot, by_node, revision)
-    # If a node's slot was just removed, reuse its number, because the old task may still be
-    # stopping.
-    numbers = {task.pinned_node_id: task.slot for task in snapshot.tasks if task.slot not in slots}
-    free = _free_numbers({task.slot for task in snapshot.tasks})
-    return DesiredSlots(
-        retained, {numbers.get(id_) or next(free): id_ for id_ in nodes_without_slot}, surplus
-    )
+    vacant = eligible_nodes(snapshot, by_node, revision)
+    return DesiredSlots(retained, _number_nodes(snapshot, slots, vacant) if vacant else {}, surplus)
+
+
+def _number_nodes(
+    snapshot: Snapshot, slots: Container[int], node_ids: Iterable[NodeId]
+) -> dict[int, NodeId]:
+    """Choose the numbers of a global service's new slots.
+
+    A node keeps the number of a slot that was just removed, whose task may still be stopping.
+    Otherwise, it has one number in the whole stack, because a group pairs slots by number.
+    """
+    own = {task.slot: task.pinned_node_id for task in snapshot.tasks}
+    taken = {n: node_id for n, node_id in snapshot.stack_slots().items() if n not in own} | own
+    numbers = {node_id: number for number, node_id in taken.items() if number not in slots}
+    free = _free_numbers(taken)
+    return {numbers.get(node_id) or next(free): node_id for node_id in node_ids}
 
 
 def _find_departed_dependent(snapshot: Snapshot, number: int, node_id: NodeId) -> str | None:

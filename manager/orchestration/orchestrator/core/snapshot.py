@@ -142,6 +142,8 @@ class Snapshot:
     """For a dependent, the instance of each slot to which new tasks are bound."""
     surplus: Container[int] = ()
     """The slots that this pass removes."""
+    stack_slots: Callable[[], Mapping[int, NodeId | None]] = dict
+    """For a global service, returns the node of each slot of its stack's other global services."""
 
     def can_reuse_plan(self, earlier: Snapshot) -> bool:
         """Return whether a plan that was computed from an earlier snapshot is still valid.
@@ -155,6 +157,7 @@ class Snapshot:
         is_same = is_same and self.tasks == earlier.tasks and not earlier.capacity_checks
         is_same = is_same and self.timeline == earlier.timeline
         is_same = is_same and self.provisional == earlier.provisional
+        is_same = is_same and self.stack_slots() == earlier.stack_slots()
         return is_same and not self.previous_writers() and not earlier.previous_writers()
 
     def _has_same_group(self, earlier: Snapshot) -> bool:
@@ -811,7 +814,20 @@ def read_snapshot(
         provisional=list_provisional(view, service.id),
         membership=read_membership(view, service, tasks),
         read_member=read_member,
+        stack_slots=functools.cache(lambda: _read_stack_slots(view, service)),
     )
+
+
+def _read_stack_slots(view: View, service: Service) -> dict[int, NodeId | None]:
+    if service.stack_id is None or service.spec.mode is not ServiceMode.GLOBAL:
+        return {}
+    return {
+        task.slot: task.pinned_node_id
+        for row in view.all(Service)
+        if row.stack_id == service.stack_id and row.id != service.id
+        if row.spec.mode is ServiceMode.GLOBAL
+        for task in view.tasks_of_service(row.id)
+    }
 
 
 def list_provisional(view: View, service_id: str) -> tuple[Task, ...]:
