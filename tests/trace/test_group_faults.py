@@ -309,6 +309,21 @@ def test_rollback_into_a_group_that_has_moved_is_rejected(stage: Stage, undo: Ac
     assert_paired(stage, 1)
 
 
+@pytest.mark.parametrize("owner", ["vpn", "logs"])
+@pytest.mark.parametrize("source", ["conf", ""], ids=["named", "anonymous"])
+def test_new_member_starts_where_a_joining_member_has_its_data(
+    stage: Stage, source: str, owner: str
+) -> None:
+    deploy(stage, vpn(), vpn(1, "app", mounts=(DATA,)))
+    assert moves.nodes(stage, "vpn", "app") == {"n1", "n2"}
+    home = moves.nodes(stage, "app")
+    logs = app(1, "logs", mounts=(replace(DATA, source=source, target="/c"),))
+    deploy(stage, vpn(), logs, app(owner=owner, mounts=(DATA,)))
+    assert {task.node_id for task in stage.tasks("logs") if task.node_id} == home
+    assert_paired(stage, 1, owner)
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
+
+
 def test_failed_release_pauses_if_its_rollback_would_split_a_group(stage: Stage) -> None:
     member = app(mounts=(DATA,), update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
     deploy(stage, vpn(mounts=(CONF,)), member)

@@ -240,7 +240,7 @@ class _Placer:
         if node_id is None:
             return Placement(task, None, _describe_unplaced_owner(requirements))
         load = self._loads.get(node_id)
-        if load is None or requirements.volumes or requirements.path_nodes is not None:
+        if load is None or requirements.depends_on_storage:
             return None
         key = task.service_id, task.revision
         if key not in self._filters:

@@ -14,7 +14,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Revision, Service, Task, TaskRole, Volume, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PortMode, Protocol, ServiceSpec
-from skep.domain.storage import StorageKind, writable_storage_of
+from skep.domain.storage import StorageKind, list_pinning_storage, writable_storage_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.scheduler.core.affinity.binding import StackRules
 from skep.manager.orchestration.scheduler.core.affinity.layout import Layout
@@ -120,7 +120,7 @@ class RequirementsReader:
                 requirements = replace(
                     requirements, owner_hold=root.hold_reason(task.slot) if root else ""
                 )
-            return replace(requirements, owner=owner)
+            return replace(requirements, owner=owner, root=self._read_root(task))
         if not requirements.members:
             return requirements
         tasks = (self._build_companion(member, task) for member in requirements.members)
@@ -132,6 +132,15 @@ class RequirementsReader:
             if companion is not None
         )
         return replace(requirements, companions=companions)
+
+    def _read_root(self, task: Task) -> TaskRequirements | None:
+        if task.node_id or task.run or task.origin:
+            return None  # A run must not wait for a move, because it does not cause one.
+        storage = self._storage[task.service_id, task.revision]
+        if storage is None or not list_pinning_storage(storage.spec):
+            return None
+        root = find_root_task(self._view, task)
+        return None if root.owner_task_ids else self.read_without_affinity(root)
 
     def may_have_storage(self, task: Task) -> bool:
         """Return False if an earlier read has shown that a task's revision has no storage."""
@@ -378,7 +387,7 @@ class CapacityChecker:
             # An update must fail if its own rules block it, and not wait as for a full cluster.
             requirements = replace(requirements, affinity=None)
         everyone = requirements, *requirements.companions
-        if any(member.volumes or member.path_nodes is not None for member in everyone):
+        if any(member.depends_on_storage for member in everyone):
             places = self._places
             restrict = places.restrict_as_member if task.owner_task_ids else places.restrict
             requirements = restrict(requirements)

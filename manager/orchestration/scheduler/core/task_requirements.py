@@ -113,6 +113,8 @@ class TaskRequirements(Struct, frozen=True):
     """The same members in the task's slot, with their storage. The node must suit them all."""
     owner: Task | None = None
     """For a bound task, its owner's task, if that still exists."""
+    root: TaskRequirements | None = None
+    """For an unplaced, bound task that declares node-local storage, the root of its instance."""
     owner_hold: str = ""
     """For a bound task, why an operation keeps its root without a node."""
     is_dependent: bool = False
@@ -123,6 +125,11 @@ class TaskRequirements(Struct, frozen=True):
     """
     affinity: AffinityRules | None = None
     """Set if the task chooses a node, and an affinity rule is declared by or names its service."""
+
+    @property
+    def depends_on_storage(self) -> bool:
+        """Whether volumes or host paths may restrict the task's nodes."""
+        return bool(self.volumes) or self.path_nodes is not None or self.root is not None
 
     @property
     def preferences(self) -> tuple[str, ...]:

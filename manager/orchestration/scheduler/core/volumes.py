@@ -106,7 +106,7 @@ class VolumeLocations:
         if task.owner_task_ids:
             return self._restrict_to_owners(requirements)
         is_pinned = task.pinned_node_id or task.target_node_id
-        if not (is_pinned or requirements.volumes) and requirements.path_nodes is None:
+        if not (is_pinned or requirements.depends_on_storage):
             return requirements
         return self._restrict_alone(requirements)
 
@@ -132,7 +132,7 @@ class VolumeLocations:
 
     def _restrict_to_owners(self, requirements: TaskRequirements) -> TaskRequirements:
         nodes = frozenset(self._loads.keys() & {find_owners_node(requirements)})
-        if requirements.volumes or requirements.path_nodes is not None:
+        if requirements.depends_on_storage:
             requirements = self._restrict_alone(replace(requirements, group=None))
         owner = requirements.owner.name if requirements.owner else "its owner"
         reason = f"it must run with {owner} on {self._names_of(nodes)}"
@@ -182,8 +182,7 @@ class VolumeLocations:
 
     def _follow_data(self, requirements: TaskRequirements) -> TaskRequirements:
         task = requirements.task
-        is_free = not requirements.volumes and requirements.path_nodes is None
-        if is_free and task.pinned_node_id is None:
+        if not requirements.depends_on_storage and task.pinned_node_id is None:
             return requirements
         if task.origin is not None:
             return replace(self._follow_data(_as_origin(requirements)), task=task)
@@ -193,6 +192,8 @@ class VolumeLocations:
         placed = [bool(self._own_places(use, requirements)) for use in requirements.volumes]
         if requirements.group is not None and not any(placed):
             pins += filter(None, [self._group_pin(requirements.group, requirements, pins)])
+        if requirements.root is not None and not any(placed):
+            pins += filter(None, [self._instance_pin(requirements.root)])
         if requirements.member_volumes and not any(placed):
             pins += filter(None, [self._member_pin(requirements)])
         pins += filter(None, [self._path_pin(requirements, pins if any(placed) else ())])
@@ -255,6 +256,13 @@ class VolumeLocations:
             is_read_only=use.is_read_only and not has_written,
         )
         return ledger.bind(volume, binding, node.id, requirements.spec.engine, is_own)
+
+    def _instance_pin(self, root: TaskRequirements) -> Pin | None:
+        """Keep a dependent's first data off a node that its group must leave for other data."""
+        data = self.restrict(root).data_nodes
+        if not data or not (nodes := frozenset.intersection(*data)):
+            return None
+        return nodes, f"its group has data on {self._names_of(nodes)}"
 
     def _member_pin(self, requirements: TaskRequirements) -> Pin | None:
         """Keep a new member off the nodes that have the data of other members.
