@@ -96,6 +96,7 @@ SCENARIOS = {
     "group-order": "tests.sim.scenarios.group_order:group_order",
     "full-node-group": "tests.sim.scenarios.group_placement:full_node",
     "split-group-data": "tests.sim.scenarios.group_placement:split_data",
+    "distant-group-data": "tests.sim.scenarios.group_placement:distant_data",
     "calm-groups": "tests.sim.scenarios.group_storm:calm_groups",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "autoscaling": "tests.sim.scenarios.autoscaling:autoscaling",

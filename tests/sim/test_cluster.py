@@ -302,7 +302,9 @@ def test_groups_stay_together(job: Job) -> None:
     _run(job)
 
 
-@pytest.mark.parametrize("job", [("full-node-group", 0), ("split-group-data", 0)], ids=str)
+@pytest.mark.parametrize(
+    "job", [("full-node-group", 0), ("split-group-data", 0), ("distant-group-data", 0)], ids=str
+)
 def test_groups_keep_their_capacity_and_data(job: Job) -> None:
     _run(job)
 

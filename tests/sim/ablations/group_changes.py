@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from skep.manager.orchestration.orchestrator.core import snapshot
 from skep.manager.workloads.authorization.core import groups as authorization
 from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.resources.core import groups
@@ -31,6 +32,9 @@ GROUP_CHANGES = {
     ),
     "a pruned dependent makes way for new members": _ablate(
         progress, "list_displaced", lambda *_: [], KEPT
+    ),
+    "the global services of a stack number the nodes alike": _ablate(
+        snapshot, "_read_stack_slots", lambda *_: {}, "stops serving"
     ),
     "members scale together": _ablate(groups, "scale_partners", lambda *_: [], UNPAIRED),
     "every write leaves groups valid": _ablate(groups, "check_groups", lambda *_: None, ACCEPTED),

@@ -19,6 +19,7 @@ from tests.sim.scenarios.group_placement import (
     LEFT_BEHIND,
     NOT_REPLACED,
     SPLIT,
+    distant_data,
     full_node,
     split_data,
 )
@@ -63,6 +64,9 @@ GROUP_PLACEMENT = {
     ),
     "a group with data on different nodes is rejected": _replace(
         adoption, "find_split_groups", lambda *_: (), split_data, SPLIT
+    ),
+    "a new member follows the data of its group": _replace(
+        VolumeLocations, "_instance_pin", lambda *_: None, distant_data, "not converged"
     ),
     "a move takes the volumes of all members": _replace(
         planning, "name_root", lambda _, name: name, split_data, "cannot run on node w3"

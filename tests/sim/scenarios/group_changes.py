@@ -7,13 +7,24 @@ from collections.abc import Awaitable
 from skep.client import Cluster, FailedPrecondition, PermissionDenied, connect
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import Role
+from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.order import Condition, Dependency
-from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec, UpdatePolicy
+from skep.domain.spec.service import (
+    DOCKER,
+    RunSpec,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    TaskSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.services.revisions import spec_of
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.cluster.groups import converge
 from tests.sim.cluster.operator_services import with_release
 from tests.sim.environment.world import World
 from tests.sim.hostile.deployer import USER
@@ -58,6 +69,24 @@ async def group_changes(world: World) -> None:
         edit = deployer.services.change("shop_web", lambda spec: with_release(spec, "r3"))
         await _expect_error(world, "a deployer's edit", edit)
         await _expect_error(world, "a deployer's removal", deployer.services.remove("shop_web"))
+        await _join_global_owner(cluster, client)
+
+
+async def _join_global_owner(cluster: SimCluster, client: Cluster) -> None:
+    """Let a service join an owner that has reached the nodes in another order."""
+    containers = ContainerSpec(), ContainerSpec(), ContainerSpec(network_mode="service:mesh")
+    policy = UpdatePolicy(order=UpdateOrder.START_FIRST, monitor_ns=SECOND_NS)
+    owner, alone, joined = (
+        replace(_build_service(name, container), mode=ServiceMode.GLOBAL, update=policy)
+        for name, container in zip(("mesh", "agent", "agent"), containers, strict=True)
+    )
+    apart = tuple(
+        with_value(spec, "task.placement.constraints", (f"node.hostname == {worker.name}",))
+        for spec, worker in zip((owner, alone), cluster.workers, strict=True)
+    )
+    for services in (apart, (owner, alone), (owner, joined)):
+        await client.stacks.deploy(StackSpec(name="nodes", services=services))
+        await converge(cluster, READY_WITHIN_S)
 
 
 def _build_service(name: str, container: ContainerSpec) -> ServiceSpec:

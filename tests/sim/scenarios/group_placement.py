@@ -7,6 +7,7 @@ import re
 from skep.client.errors import FailedPrecondition
 from skep.domain.base import TaskId, replace
 from skep.domain.messages.control import ResolveImage
+from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import (
     ENGINES,
@@ -16,11 +17,13 @@ from skep.domain.spec.service import (
     StackSpec,
     UpdateOrder,
 )
+from skep.domain.spec.storage import Mount, MountKind
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.databases import join
-from tests.sim.cluster.groups import POLICY, build_member
+from tests.sim.cluster.groups import POLICY, build_member, converge
 from tests.sim.cluster.lifecycle import read_tables
 from tests.sim.cluster.operator_services import with_release
+from tests.sim.cluster.volumes import DATA
 from tests.sim.environment.world import Violation, World
 from tests.sim.operations.scene import FILES, INCOMING, OWNER, STACK, open_scene
 from tests.sim.scenarios.updates import start_cluster
@@ -103,3 +106,19 @@ async def split_data(world: World) -> None:
         if [row.machine for row in scene.list_processes(OWNER)] != ["w3"]:
             raise Violation(LEFT_BEHIND)
         await scene.settle()
+
+
+async def distant_data(world: World) -> None:
+    """Add a member with a new volume while a service with data on another node joins."""
+
+    def build_writer(name: str, network: str = "") -> ServiceSpec:
+        mount = Mount(kind=MountKind.VOLUME, source=name, target=DATA)
+        return with_value(build_member(name, network=network), "task.run.mounts", (mount,))
+
+    with errors_are_problems(world):
+        cluster = SimCluster(world, managers=1, workers=2, has_storage=True)
+        client = await start_cluster(cluster)
+        for writers in ([build_writer("app")], [build_writer(n, "vpn") for n in ("logs", "app")]):
+            services = build_member("vpn"), *writers
+            await client.stacks.deploy(StackSpec(name="shop", services=services))
+            await converge(cluster, 2 * WITHIN_S)
