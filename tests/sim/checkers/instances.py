@@ -77,7 +77,7 @@ class InstanceChecker:
         is_in_place = any(t.start_at_ns == REPLACE_IN_PLACE_NS for t in prepared)
         if not prepared:
             self._fail(f"{context}: its successor is not ready to start")
-        elif not is_in_place and not _must_stop_first(tables, service, group, old):
+        elif not is_in_place and not _must_stop_first(tables, service, group, old, changes):
             self._fail(f"{context}: its slot has no other instance, although it could have one")
         elif all(t.revision != old.revision and t.id not in self._successors for t in prepared):
             spec = spec_of(tables, service.id, old.revision)
@@ -175,7 +175,9 @@ def _is_unavoidable(
     )
 
 
-def _must_stop_first(tables: Tables, service: Service, group: Group, old: Task) -> bool:
+def _must_stop_first(
+    tables: Tables, service: Service, group: Group, old: Task, changes: Sequence[Change]
+) -> bool:
     """Return whether a task, or one that stops with it, must not run next to its successor."""
     status = service.update
     if (
@@ -187,6 +189,10 @@ def _must_stop_first(tables: Tables, service: Service, group: Group, old: Task) 
     tasks = [old]
     for task in tasks:
         tasks += (other for other in tables.tasks_bound_to(task.id) if other not in tasks)
+    if old.revision != service.task_revision:
+        # An update has one order for all slots, even if they run different revisions.
+        peers = _with_earlier(list(tables.tasks_of_service(service.id)), changes)
+        tasks += (task for task in peers if not task.is_terminal)
     names = {task.service_name for task in tasks}
     names.update(name for name in group.members if service.name in group.find_owners(name))
     rows = filter(None, (tables.named(Service, name) for name in names))
