@@ -17,6 +17,7 @@ from skep.domain.spec.service import (
     HealthCheck,
     Placement,
     Port,
+    PortMode,
     Resources,
     RestartCondition,
     RestartPolicy,
@@ -667,13 +668,8 @@ def test_rollback_does_not_return_to_a_task_that_cannot_serve(fault: str) -> Non
 
 def fail_first_late_slot(stage: Stage) -> Task:
     """Complete an update without two slots, fail one, and return the other one's old task."""
-    stage.register("n3")
     policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST, healthy_deadline_ns=8 * SECOND_NS)
-    stage.create(service("web", mode=ServiceMode.GLOBAL, update=policy))
-    run(stage)
-    for node in ("n2", "n3"):
-        stage.set_availability(node, Availability.PAUSE)
-    stage.update(service("web", 2, mode=ServiceMode.GLOBAL, update=policy))
+    update_one_of_three(stage, policy)
     run(stage)
     assert status_of(stage).state is UpdateState.COMPLETED
 
@@ -722,3 +718,61 @@ def test_slot_with_two_tasks_counts_once_toward_the_replica_limit(stage: Stage) 
     stage.fail("web.2")
     stage.settle()
     assert [task.node_id for task in stage.tasks() if task.is_wanted] == ["n1"] * 3
+
+
+def update_one_of_three(stage: Stage, policy: UpdatePolicy) -> None:
+    """Start the update of a global service while two of its three nodes are paused."""
+    stage.register("n3")
+    stage.create(service("web", mode=ServiceMode.GLOBAL, update=policy))
+    run(stage)
+    for node in ("n2", "n3"):
+        stage.set_availability(node, Availability.PAUSE)
+    stage.update(service("web", 2, mode=ServiceMode.GLOBAL, update=policy))
+
+
+@pytest.mark.parametrize("order", UpdateOrder)
+def test_missed_slots_keep_to_the_parallelism_and_delay(stage: Stage, order: UpdateOrder) -> None:
+    update_one_of_three(stage, UpdatePolicy(order=order, delay_ns=20 * SECOND_NS))
+    run(stage, 60)
+    assert state_of(stage) is UpdateState.COMPLETED
+    for task in stage.tasks():
+        if task.node_id is None:
+            stage.remove_task(task.id)
+    for node in ("n2", "n3"):
+        stage.set_availability(node, Availability.ACTIVE)
+    run(stage, 18)
+    assert sorted(running(stage)) == [1, 2, 2]
+    run(stage, 6)
+    assert running(stage) == [2, 2, 2]
+
+
+def test_update_completes_once_its_only_placed_slot_has_recovered(stage: Stage) -> None:
+    update_one_of_three(stage, UpdatePolicy(max_failure_ratio=0.5))
+    run_with(stage, 30, crash_second)
+    assert (state_of(stage), len(status_of(stage).failed_slots)) == (UpdateState.UPDATING, 1)
+    run(stage, 200)
+    assert state_of(stage) is UpdateState.COMPLETED
+
+
+def test_late_slot_waits_for_a_down_slot_that_is_about_to_be_placed(stage: Stage) -> None:
+    policy = UpdatePolicy(healthy_deadline_ns=8 * SECOND_NS)
+    ports = (Port(target=80, published=80, mode=PortMode.HOST),)
+    stage.register("n3")
+    stage.create(service("web", replicas=3, ports=ports, update=policy))
+    run(stage)
+    stage.set_availability("n3", Availability.PAUSE)
+    stage.set_availability("n2", Availability.DRAIN)
+    run(stage, 60)
+    stage.update(service("web", 2, replicas=3, ports=ports, update=policy))
+    run(stage, 60)
+    assert state_of(stage) is UpdateState.COMPLETED
+
+    # The port on n2 becomes usable just as the successor on n3 becomes ready.
+    stage.set_availability("n3", Availability.ACTIVE)
+    stage.settle()
+    stage.work()
+    stage.set_availability("n2", Availability.ACTIVE)
+    while stage.settle() or stage.work():
+        assert len(running(stage)) >= 2
+    run(stage)
+    assert running(stage) == [2, 2, 2]

@@ -212,7 +212,7 @@ def _allow_shared_host_resources(patch: pytest.MonkeyPatch) -> None:
 
 
 def _parallelism(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rollout._Rollout, "count_free", lambda *_: rollout._UNLIMITED)
+    patch.setattr(rollout._Rollout, "_count_free", lambda *_: rollout._UNLIMITED)
 
 
 def _skip_first_batch_verification(patch: pytest.MonkeyPatch) -> None:

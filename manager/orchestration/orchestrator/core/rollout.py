@@ -40,6 +40,7 @@ from skep.manager.orchestration.orchestrator.core.progress import (
     HELD_BACK,
     REPLACE_IN_PLACE_NS,
     Phase,
+    can_place,
     effective_order,
     is_crowded,
     is_held_back,
@@ -52,6 +53,7 @@ from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_given_up,
     is_live,
+    is_up_to_date,
     may_get_traffic,
     may_serve,
 )
@@ -88,14 +90,10 @@ def advance_update(
         return UpdateStep()
     if status.state.is_active:
         return _Rollout(snapshot, status, slots.values(), plan).advance(count)
-    if missed := [slot for slot in slots.values() if _was_missed(slot, status)]:
-        for slot in missed:
-            _update_slot(snapshot, slot, status.policy, plan)
-        return UpdateStep({slot.number for slot in missed})
-    if not any(is_held_back(snapshot, s) or is_crowded(snapshot, s) for s in slots.values()):
-        return UpdateStep()
-    late = _Rollout(snapshot, status, slots.values(), plan)
-    return UpdateStep(late.hand_over(late.count_free()))
+    missed = [slot for slot in slots.values() if _was_missed(slot, status)]
+    if missed or any(is_held_back(snapshot, s) or is_crowded(snapshot, s) for s in slots.values()):
+        return UpdateStep(_Rollout(snapshot, status, slots.values(), plan).update_next(missed, 0))
+    return UpdateStep()
 
 
 def _was_missed(slot: Slot, status: UpdateStatus) -> bool:
@@ -137,11 +135,9 @@ class _Rollout:
         if self._status != snapshot.service.update:
             plan.update = self._status
         created = count - len(self._updates)
-        changed = self._revert() | self._update_next(outdated, created)
-        rechecks = [u.recheck_at_ns for u in self._updates if u.recheck_at_ns is not None]
-        if rechecks:
-            plan.recheck(min(rechecks))
-        if changed or created or rechecks or not self._has_tried_all():
+        changed = self._revert() | self.update_next(outdated, created)
+        is_waiting = any(update.recheck_at_ns for update in self._updates)
+        if changed or created or is_waiting or not self._has_tried_all():
             return UpdateStep(changed | {s.number for s in outdated if is_given_up(s.current)})
         return UpdateStep(completed=_completed_status(snapshot, self._status))
 
@@ -186,8 +182,9 @@ class _Rollout:
     def _has_tried_all(self) -> bool:
         if self._select(*_UNFINISHED):
             return False
+        has_recovered = any(is_up_to_date(self._snapshot, u.slot.current) for u in self._updates)
         # While no slot runs the new revision, unscheduled slots must still be tried.
-        unplaced = [] if self._select(Phase.DONE) else self._select(Phase.UNPLACED)
+        unplaced = [] if self._select(Phase.DONE) or has_recovered else self._select(Phase.UNPLACED)
         # A dependent's slot has only the tasks of one instance.
         tasks = (t for slot in unplaced for t in self._snapshot.tasks_in_slot(slot.number))
         return not any(t.node_id and t.desired_state is not DesiredState.REMOVE for t in tasks)
@@ -202,17 +199,19 @@ class _Rollout:
                     decision.stop(task, f"reverting to revision {slot.target}")
         return {slot.number for slot in slots}
 
-    def _update_next(self, outdated: list[Slot], created: int) -> set[int]:
+    def update_next(self, outdated: list[Slot], created: int) -> set[int]:
         """Update as many slots as the policy allows.
 
         `created` is the number of new slots in this pass. They serve as canaries before any serving
         task is replaced.
         """
         snapshot, status, plan = self._snapshot, self._status, self._plan
-        free = self._share_free(created if status.is_unproven else 0)
-        handed_over = self.hand_over(free)
+        for at_ns in filter(None, (update.recheck_at_ns for update in self._updates)):
+            plan.recheck(at_ns)
+        free = self._count_free(created if status.is_unproven else 0)
         leader = self._find_deferred_leader()
         skipped = {leader, *self._find_unreachable(outdated), *self._find_paced()}
+        handed_over = self._hand_over(free, skipped)
         remaining = [s for s in outdated if s.was_ever_placed and s.number not in skipped]
         free = max(free - len(handed_over), self._count_urgent(remaining))
         preparing = sum(slot.number != leader for slot in self._select(*HELD_BACK))
@@ -225,28 +224,29 @@ class _Rollout:
             _update_slot(snapshot, slot, status.policy, plan)
         return handed_over | {slot.number for slot in chosen}
 
-    def count_free(self, taken: int = 0) -> int:
+    def _count_free(self, taken: int) -> int:
         """Return how many more slots may change now, in addition to `taken` slots.
 
-        Until the new revision has proven healthy, slots that run it count as busy.
+        Until the new revision has proven healthy, slots that run it count as busy. So do the slots
+        that are busy because of other members of the group.
         """
-        on_trial = (Phase.DONE,) if self._status.is_unproven else ()
-        busy = {u.slot.number for u in self._updates if u.is_busy or u.phase in on_trial}
-        # A failure that comes too late to pause the update holds up the remaining slots instead.
-        down = (slot.current for slot in self._select(Phase.FAILED) if not slot.is_serving)
-        retrying = {t.slot for t in down if t.is_wanted and may_be_placed(t) and not t.lost_at_ns}
-        busy |= retrying.difference(self._status.failed_slots)
-        return max((self._status.policy.parallelism or _UNLIMITED) - len(busy) - taken, 0)
-
-    def _share_free(self, taken: int) -> int:
-        """Return `count_free`, less the slots that are busy only because of other members."""
-        membership = self._snapshot.membership
-        busy = frozenset() if membership is None else find_busy_slots(self._snapshot, membership)
-        own = {update.slot.number for update in self._updates if update.is_busy}
-        if busy is None or busy - own:
+        snapshot, membership = self._snapshot, self._snapshot.membership
+        busy = {update.slot.number for update in self._updates if update.is_busy}
+        shared = frozenset() if membership is None else find_busy_slots(snapshot, membership)
+        if shared is None or shared - busy:
             # The end of another member's delay does not trigger a pass.
-            self._plan.recheck(self._snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
-        return 0 if busy is None else self.count_free(taken + len(busy - own))
+            self._plan.recheck(snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
+        if shared is None:
+            return 0
+        taken += len(shared - busy)
+        busy |= {slot.number for slot in self._select(Phase.DONE) if self._status.is_unproven}
+        # A failure that comes too late to pause the update holds up the remaining slots instead.
+        late = (s for s in self._select(Phase.FAILED) if s.number not in self._status.failed_slots)
+        for slot in (s for s in late if s.current.is_wanted and not s.is_serving):
+            has_node = may_be_placed(slot.current) or can_place(snapshot, slot, slot.target)
+            if has_node and not slot.current.lost_at_ns:
+                busy.add(slot.number)
+        return max((self._status.policy.parallelism or _UNLIMITED) - len(busy) - taken, 0)
 
     def _count_urgent(self, slots: Iterable[Slot]) -> int:
         """Count the down slots. Only an unfinished update makes them wait for their turn."""
@@ -273,7 +273,7 @@ class _Rollout:
         ahead = [s for rank, s in enumerate(serving) if rank < limit or s.number in lacking]
         return (down if serving or preparing else [*down, *leaving])[:free] + ahead
 
-    def hand_over(self, free: int) -> set[int]:
+    def _hand_over(self, free: int, skipped: Set[int | None]) -> set[int]:
         """Stop the old tasks that have a ready successor, in at most `free` slots."""
         snapshot, plan = self._snapshot, self._plan
         for new in (u.slot.current for u in self._updates if is_held_back(snapshot, u.slot)):
@@ -287,7 +287,6 @@ class _Rollout:
         crowded = self._select(Phase.CROWDED)
         for slot in crowded:
             _replace_crowded(snapshot, slot, plan)
-        skipped = {self._find_deferred_leader(), *self._find_paced()}
         due = [slot for slot in self._select(Phase.PREPARED) if slot.number not in skipped]
         # `enforce_budget` drops these stops, so they must not take the turn of unavailable slots.
         blocked = set(find_blocked_slots(snapshot, due))
