@@ -201,8 +201,7 @@ def _find_running(history: Mapping[int, Revision], number: int) -> Revision | No
     """Return the revision that a service had before release `number`, if it is retained."""
     later = [row for row in history.values() if row.number >= number]
     if later:
-        first = min(later, key=lambda row: row.number)
-        return history.get(first.predecessor) if first.predecessor < number else None
+        return history.get(min(later, key=lambda row: row.number).predecessor)
     return history[max(history)] if history else None
 
 

@@ -187,7 +187,7 @@ def _start(tx: Transaction, service: Service, status: UpdateStatus) -> CanarySta
 
     return CanaryStatus(
         revision=service.task_revision,
-        stable_revision=base.task_revision or base.number,
+        stable_revision=base.task_revision,
         since_ns=tx.now_ns,
         bucket_order=tuple(sorted(range(BUCKETS), key=rank)),
     )
@@ -201,7 +201,5 @@ def _find_retired(view: View, old: Service, new: Service, *, is_undo: bool) -> t
         is_reverted = is_undo and new.task_revision == canary.stable_revision
         is_promoted = not (canary.phase.is_undecided or is_reverted)
         retired.add(canary.stable_revision if is_promoted else canary.revision)
-    if not retired:
-        return ()
     desired = {task.revision for task in view.tasks_of_service(old.id) if task.is_wanted}
     return tuple(sorted((retired & desired) - {new.task_revision}))

@@ -32,7 +32,7 @@ def list_replaced(view: View, service: Service | None) -> list[Service]:
     """Return the pruned services that must exit before a task of this service starts."""
     if service is None:
         return []
-    return [old for old in list_pruned_predecessors(view, service) if _stops_for(old, service)]
+    return [old for old in list_pruned_predecessors(view, service) if stops_for(old, service.name)]
 
 
 def awaits_predecessor(view: View, service: Service, writers: Iterable[Task]) -> bool:
@@ -42,9 +42,9 @@ def awaits_predecessor(view: View, service: Service, writers: Iterable[Task]) ->
     """
     for service_id, revision in {(t.service_id, t.revision) for t in writers if t.is_wanted}:
         old = view.get(Service, service_id)
-        if old is None or old.is_removing or not _stops_for(old, service):
+        if old is None or old.is_removing or old.stack_id != service.stack_id:
             continue
-        if not any(
+        if stops_for(old, service.name) and not any(
             task.is_wanted and task.revision != revision and task.status.state in _PREPARED
             for task in view.tasks_of_service(service_id)
         ):
@@ -72,6 +72,6 @@ def leaves_gap(view: View, service: Service, predecessors: Iterable[Service]) ->
     return bool(served & (rejected - running) if running else served)
 
 
-def _stops_for(old: Service, service: Service) -> bool:
-    is_named = any(new.name == service.name and new.is_stop_first for new in old.list_successors())
-    return is_named and old.stack_id == service.stack_id
+def stops_for(old: Service, successor: str) -> bool:
+    """Return whether a service must stop before the named service of its stack starts."""
+    return any(new.name == successor and new.is_stop_first for new in old.list_successors())

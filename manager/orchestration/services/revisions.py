@@ -212,12 +212,9 @@ def _is_stopping_rolled_back(view: View, service: Service) -> bool:
 
 
 def latest_revision(view: View, service_id: str, task_revision: int) -> Revision | None:
-    """Return the latest revision with this task revision.
-
-    A revision without a task revision uses its own number.
-    """
+    """Return the latest revision with this task revision."""
     rows = list_revisions(view, service_id)
-    return next((row for row in rows if (row.task_revision or row.number) == task_revision), None)
+    return next((row for row in rows if row.task_revision == task_revision), None)
 
 
 def list_revisions(view: View, service_id: str) -> list[Revision]:
@@ -380,7 +377,7 @@ def list_fallback_revisions(view: View, service: Service) -> set[int]:
     if status is None or not status.state.is_on_trial:
         return set()
     rows = view.revisions_of(service.id)
-    return {row.task_revision or row.number for row in rows if row.number >= status.base_revision}
+    return {row.task_revision for row in rows if row.number >= status.base_revision}
 
 
 def files_of(spec: ServiceSpec) -> Iterator[tuple[type[Config] | type[Secret], FileReference]]:
@@ -504,17 +501,12 @@ def _with_resolved_policy(
 
     The resolved policy applies until the change finishes.
     """
-
-    def nodes() -> Iterator[Node]:
-        # Read the nodes lazily, because few services need them.
-        yield from tx.all(Node)
-
     tasks = tuple(tx.tasks_of_service(service.id))
     running = {task.revision for task in tasks if task.status.is_up}
     old = (spec_of(tx, service.id, revision) or spec for revision in running)
     # A canary or blue-green strategy declares that the tasks of two revisions may overlap.
     may_overlap = spec.canary.is_enabled and service.spec.canary.is_enabled
-    blocker = None if may_overlap else find_obstacle(spec, tasks, nodes(), old)
+    blocker = None if may_overlap else find_obstacle(spec, tasks, tx.all(Node), old)
     blocker = blocker or find_dependent_obstacle(tx, service)
     status = replace(status, failing_dependents=list_failing_dependents(tx, tasks))
     policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)

@@ -73,12 +73,13 @@ def _is_stopping(view: View, service: Service) -> bool:
     holds = [hold for hold in holds if hold.node_id is None]
     return any(
         (service.is_stopped or any(hold.covers(task.slot) for hold in holds))
-        and _is_alive(view, task)
+        and is_alive(view, task)
         for task in tasks
     )
 
 
-def _is_alive(view: View, task: Task) -> bool:
+def is_alive(view: View, task: Task) -> bool:
+    """Return whether a task has yet to exit, on a node that is not lost."""
     node = view.get(Node, task.node_id or "")
     return not task.is_terminal and node is not None and node.state is not NodeState.DOWN
 

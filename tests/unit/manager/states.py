@@ -48,6 +48,7 @@ def make_revision(spec: ServiceSpec, number: int = 1, **fields: Any) -> Revision
     """Return a revision of the service that `make_service` builds from `spec`."""
     service_id = ServiceId(spec.name)
     fields.setdefault("principal", CLUSTER_PRINCIPAL)
+    fields.setdefault("task_revision", number)
     return Revision(
         id=revision_id(service_id, number),
         service_id=service_id,

@@ -18,7 +18,6 @@ from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import EXITS, TaskState
-from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.service import UpdateOrder
 from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
 from skep.domain.tasktext import Text
@@ -133,15 +132,14 @@ def advance_canary(snapshot: Snapshot, track: Track, plan: Plan) -> None:
         reason = f"task {task.name} ({task.id[:12]}) of the new revision " + problem
         status = replace(status, cause=task.status.cause, failed_slots=(task.slot,))
         plan.update = as_failed(status, reason, snapshot.now_ns)
-    elif (changed := _next_status(snapshot, status, track, plan)) != canary:
-        plan.update = replace(status, canary=changed)
+    elif (new := _next_status(snapshot, canary, status.policy.monitor_ns, track, plan)) != canary:
+        plan.update = replace(status, canary=new)
 
 
 def _next_status(
-    snapshot: Snapshot, status: UpdateStatus, track: Track, plan: Plan
+    snapshot: Snapshot, canary: CanaryStatus, monitor_ns: int, track: Track, plan: Plan
 ) -> CanaryStatus:
-    canary, policy, now_ns = status.canary, snapshot.spec.canary, snapshot.now_ns
-    assert canary is not None, status
+    policy, now_ns = snapshot.spec.canary, snapshot.now_ns
     if canary.phase is CanaryPhase.SWITCHED:
         is_over = has_elapsed(snapshot, canary.since_ns, policy.keep_old_ns, plan)
         return replace(canary, phase=CanaryPhase.PROMOTED, since_ns=now_ns) if is_over else canary
@@ -149,7 +147,7 @@ def _next_status(
     if canary.phase is CanaryPhase.RUNNING and share != canary.share:
         canary = replace(canary, phase=CanaryPhase.STARTING, since_ns=now_ns)
     canary = replace(canary, share=min(share, canary.share))
-    healthy_at_ns, monitor_ns = find_healthy_at_ns(track), status.policy.monitor_ns
+    healthy_at_ns = find_healthy_at_ns(track)
     if healthy_at_ns is None:
         return canary
     if canary.phase is CanaryPhase.STARTING:

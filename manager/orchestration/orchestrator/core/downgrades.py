@@ -79,7 +79,7 @@ def protected_task_revision(view: View, service: Service) -> int | None:
         return None
     base = view.get(Revision, revision_id(service.id, service.update.base_revision))
     protected = protected_revision(view, service, base)
-    return None if protected is None else _task_revision(protected)
+    return None if protected is None else protected.task_revision
 
 
 def last_started(view: View, service: Service) -> Revision | None:
@@ -89,7 +89,7 @@ def last_started(view: View, service: Service) -> Revision | None:
     """
     number = _find_started(view, service, tuple(view.tasks_of_service(service.id)))
     started = view.get(Revision, revision_id(service.id, number))
-    return None if started is None else latest_revision(view, service.id, _task_revision(started))
+    return None if started is None else latest_revision(view, service.id, started.task_revision)
 
 
 def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) -> Service:
@@ -121,7 +121,7 @@ def _find_started(view: View, service: Service, tasks: Sequence[Task]) -> int:
     # Keep this cheap: the reaper also calls it for stateless services with thousands of tasks.
     with_volumes = [task for task in view.tasks_of_service(service.id) if task.volumes]
     for row in list_revisions(view, service.id):
-        own = (t for t in tasks if t.revision == _task_revision(row) and may_have_started(t))
+        own = (t for t in tasks if t.revision == row.task_revision and may_have_started(t))
         # Task revisions are reused, so a task that exited before this revision doesn't count.
         if has_writable_storage(row.spec, with_volumes) and any(
             not task.is_terminal or (task.finished_at_ns or task.updated_at_ns) >= row.created_at_ns
@@ -129,7 +129,3 @@ def _find_started(view: View, service: Service, tasks: Sequence[Task]) -> int:
         ):
             return max(row.number, service.started_revision)
     return service.started_revision
-
-
-def _task_revision(row: Revision) -> int:
-    return row.task_revision or row.number

@@ -142,11 +142,9 @@ def _failed_update(
 
 def _has_succeeded(task: Task, status: UpdateStatus) -> bool:
     """Return whether a task serves, or waits only for dependents that were already failing."""
-    if is_running(task) or not status.failing_dependents:
-        return is_running(task)
     awaited = () if task.instance is None else task.instance.awaited
     is_excused = bool(awaited) and set(awaited) <= set(status.failing_dependents)
-    return is_excused and is_live(task) and task.status.is_available
+    return is_running(task) or (is_excused and is_live(task) and task.status.is_available)
 
 
 def _pending_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpdate:
@@ -241,8 +239,6 @@ def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:
     The predecessor, which has a different revision, keeps serving until the current task is ready
     and it is the slot's turn.
     """
-    if len(slot.tasks) == 1:
-        return False
     status, current = snapshot.service.update, slot.current
     if status is None or current.desired_state is not DesiredState.READY:
         return False
@@ -259,13 +255,12 @@ def is_crowded(snapshot: Snapshot, slot: Slot) -> bool:
     """
     status, current = snapshot.service.update, slot.current
     return (
-        len(slot.tasks) > 1
-        and status is not None
-        and (status.may_stop_first or effective_order(snapshot, status.policy) is STOP_FIRST)
+        status is not None
         and current.desired_state is DesiredState.RUNNING
         and current.node_id is None
         and bool(current.status.error)
         and any(is_live(old) and old.revision != current.revision for old in slot.predecessors)
+        and (status.may_stop_first or effective_order(snapshot, status.policy) is STOP_FIRST)
         and can_place(snapshot, slot, current.revision)
     )
 

@@ -13,7 +13,6 @@ from skep.domain.revisions import (
     resolve_revision,
     without_digests,
 )
-from skep.domain.rows.canary import CanaryPhase
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
 from skep.domain.rows.stacks import (
@@ -238,9 +237,8 @@ def evaluate_service(service: Service) -> RevisionOutcome:
         return RevisionOutcome.PAUSED
     if service.is_awaiting_promotion:
         return RevisionOutcome.AWAITING_PROMOTION
-    if update.state is UpdateState.PAUSED:
-        is_aborted = update.canary is not None and update.canary.phase is CanaryPhase.ABORTED
-        return RevisionOutcome.ABORTED if is_aborted else RevisionOutcome.PAUSED
+    if update.state is UpdateState.PAUSED and update.canary is not None and canary is None:
+        return RevisionOutcome.ABORTED
     return _evaluate_state(update.state)
 
 

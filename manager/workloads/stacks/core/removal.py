@@ -6,7 +6,6 @@ from collections.abc import Collection, Container, Iterable, Sequence
 
 from skep.domain.base import replace
 from skep.domain.rows.git import GitSource, StackKeys
-from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release, ReleaseKind, list_active
 from skep.domain.rows.stacks import Stack
@@ -19,6 +18,7 @@ from skep.manager.database.store.core.authors import author_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.oneoffs import runs_of
+from skep.manager.orchestration.services.stopped import is_alive
 from skep.manager.workloads.resources.core.checks import mark_removed
 from skep.manager.workloads.resources.core.files import remove_stack_files
 from skep.manager.workloads.resources.core.networks import prune_networks, remove_stack_networks
@@ -92,8 +92,7 @@ def find_needed(view: View, stack: Stack, users: Iterable[Service]) -> set[str]:
 def _has_live_tasks(view: View, service: Service) -> bool:
     """Return whether a service has non-terminal tasks, ignoring tasks on lost nodes."""
     tasks = view.tasks_of_service(service.id, include_extra=True)
-    nodes = (view.get(Node, task.node_id or "") for task in tasks if not task.is_terminal)
-    return any(node is not None and node.state is not NodeState.DOWN for node in nodes)
+    return any(is_alive(view, task) for task in tasks)
 
 
 def take_down(tx: Transaction, stack: Stack, services: Sequence[Service], *, is_all: bool) -> None:

@@ -31,6 +31,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration import ledger
+from skep.manager.orchestration.services.handovers import stops_for
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service
 from skep.manager.workloads.resources.core.checks import mark_removed
 
@@ -160,9 +161,7 @@ def takes_storage(
     """Return whether `new` becomes the writer of storage that the next spec of `old` gives up."""
     if new.mode.is_job or write_same_storage(specs[old.name], new):
         return False
-    is_unfinished = any(
-        item.name == new.name and item.is_stop_first for item in old.list_successors()
-    )
+    is_unfinished = stops_for(old, new.name)
     return write_same_storage(new, old.spec) if is_unfinished else takes_over(view, new, old.spec)
 
 

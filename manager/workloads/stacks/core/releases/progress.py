@@ -32,7 +32,7 @@ from skep.manager.workloads.authorization.core.writes import check_deferred_step
 from skep.manager.workloads.resources.core import quotas
 from skep.manager.workloads.resources.core.canary import check_release
 from skep.manager.workloads.resources.core.checks import mark_removed
-from skep.manager.workloads.resources.core.files import collect_files
+from skep.manager.workloads.resources.core.files import NewId, collect_files
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.groups import scale_partners
 from skep.manager.workloads.resources.core.networks import prune_networks
@@ -55,7 +55,6 @@ from skep.manager.workloads.stacks.core.removal import continue_removal, continu
 # Maximum number of services updated per step, because a step blocks the leader. The step's own
 # write triggers the next step.
 RELEASES_LIMIT = 25
-NewId = Callable[[], str]
 _Step = Callable[[Transaction, Stack, Release], int | None]
 
 

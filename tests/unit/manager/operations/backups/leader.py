@@ -60,7 +60,12 @@ def database(
     spec = ServiceSpec(name=name, labels=pairs(labels), task=TaskSpec(run=run), backup=backup)
     row = service(name, name, spec=spec)
     revision = Revision(
-        id=name, service_id=row.id, number=1, spec=spec, principal=DEPLOYER_PRINCIPAL
+        id=name,
+        service_id=row.id,
+        number=1,
+        task_revision=1,
+        spec=spec,
+        principal=DEPLOYER_PRINCIPAL,
     )
     return (
         row,

@@ -109,6 +109,7 @@ def test_a_backup_keeps_its_restriction_and_passes_it_to_the_recovered_volume() 
             id=revision_id(WEB.id, 1),
             service_id=WEB.id,
             number=1,
+            task_revision=1,
             spec=WEB.spec,
             principal=CLUSTER_PRINCIPAL,
         )

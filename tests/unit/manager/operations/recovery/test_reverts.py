@@ -49,6 +49,7 @@ def test_resuming_follows_a_move_that_the_managers_have_lost() -> None:
         id=revision_id(WEB.id, 1),
         service_id=WEB.id,
         number=1,
+        task_revision=1,
         spec=WEB.spec,
         principal=CLUSTER_PRINCIPAL,
     )
@@ -77,6 +78,7 @@ def with_revision(**task_fields: object) -> tuple[Service, Revision]:
         id=revision_id(WEB.id, 1),
         service_id=WEB.id,
         number=1,
+        task_revision=1,
         spec=spec,
         principal=CLUSTER_PRINCIPAL,
     )

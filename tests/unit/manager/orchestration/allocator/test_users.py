@@ -69,7 +69,12 @@ class Harness:
         self.tables.put(row)
         self.tables.put(
             Revision(
-                id=revision, service_id=row.id, number=1, spec=spec, principal=CLUSTER_PRINCIPAL
+                id=revision,
+                service_id=row.id,
+                number=1,
+                task_revision=1,
+                spec=spec,
+                principal=CLUSTER_PRINCIPAL,
             )
         )
         task = Task(
@@ -182,7 +187,12 @@ def test_leader_allocates_uid_with_first_task_and_releases_it() -> None:
             number = revision_id(row.id, 1)
             tx.create(
                 Revision(
-                    id=number, service_id=row.id, number=1, spec=spec, principal=CLUSTER_PRINCIPAL
+                    id=number,
+                    service_id=row.id,
+                    number=1,
+                    task_revision=1,
+                    spec=spec,
+                    principal=CLUSTER_PRINCIPAL,
                 )
             )
             tx.create(new_task("t1", service_id=row.id))

@@ -19,7 +19,12 @@ def test_assignment_has_allocated_or_requested_ports() -> None:
     spec = service_spec(ports=(Port(target=80),))
     tables.put(
         Revision(
-            id="s1.1", service_id=ServiceId("s1"), number=1, spec=spec, principal=CLUSTER_PRINCIPAL
+            id="s1.1",
+            service_id=ServiceId("s1"),
+            number=1,
+            task_revision=1,
+            spec=spec,
+            principal=CLUSTER_PRINCIPAL,
         )
     )
     row = task("t1", TaskState.ASSIGNED)
@@ -45,6 +50,7 @@ def test_task_of_earlier_revision_uses_latest_stop_policy() -> None:
             id=f"s1.{number}",
             service_id=ServiceId("s1"),
             number=number,
+            task_revision=number,
             spec=spec,
             principal=CLUSTER_PRINCIPAL,
         )

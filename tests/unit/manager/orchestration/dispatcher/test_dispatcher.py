@@ -301,7 +301,12 @@ def test_changed_credentials_are_sent_immediately_to_nodes_that_need_them() -> N
         run = RunSpec(image="r.io/app:1")
         web = service(spec=ServiceSpec(name="web", task=TaskSpec(run=run, engine="docker")))
         revision = Revision(
-            id="s1.1", service_id=web.id, number=1, spec=web.spec, principal=CLUSTER_PRINCIPAL
+            id="s1.1",
+            service_id=web.id,
+            number=1,
+            task_revision=1,
+            spec=web.spec,
+            principal=CLUSTER_PRINCIPAL,
         )
         registry = Registry(id=RegistryId("r"), name="r.io", username="u", password="old")
         row = task("t1", TaskState.ASSIGNED, node_id=NodeId("w1"))
@@ -331,7 +336,12 @@ def test_new_stop_policy_reaches_running_tasks_immediately() -> None:
         await asyncio.sleep(0.1)
         web = service()
         revision = Revision(
-            id="s1.1", service_id=web.id, number=1, spec=web.spec, principal=CLUSTER_PRINCIPAL
+            id="s1.1",
+            service_id=web.id,
+            number=1,
+            task_revision=1,
+            spec=web.spec,
+            principal=CLUSTER_PRINCIPAL,
         )
         row = task("t1", TaskState.RUNNING, node_id=NodeId("w1"))
 
@@ -370,6 +380,7 @@ def test_exclusive_tasks_are_orphaned_after_long_silence() -> None:
                         id=f"{name}.1",
                         service_id=ServiceId(name),
                         number=1,
+                        task_revision=1,
                         spec=spec,
                         principal=CLUSTER_PRINCIPAL,
                     )

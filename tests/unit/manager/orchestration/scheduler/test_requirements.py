@@ -70,6 +70,7 @@ def make_revision(number: int, *ports: Port) -> Revision:
         id=revision_id(ServiceId("s1"), number),
         service_id=ServiceId("s1"),
         number=number,
+        task_revision=number,
         spec=service_spec(ports=ports),
         principal=CLUSTER_PRINCIPAL,
     )
