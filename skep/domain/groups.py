@@ -29,6 +29,8 @@ def owner_in(mode: str) -> str:
 
 def namespace_owners(container: ContainerSpec) -> tuple[str, ...]:
     """Return the services whose namespaces a container joins, without duplicates."""
+    if not (container.network_mode or container.pid or container.ipc):
+        return ()
     return _parse_owners(container.network_mode, container.pid, container.ipc)
 
 

@@ -201,5 +201,7 @@ def _find_retired(view: View, old: Service, new: Service, *, is_undo: bool) -> t
         is_reverted = is_undo and new.task_revision == canary.stable_revision
         is_promoted = not (canary.phase.is_undecided or is_reverted)
         retired.add(canary.stable_revision if is_promoted else canary.revision)
+    if not retired:
+        return ()
     desired = {task.revision for task in view.tasks_of_service(old.id) if task.is_wanted}
     return tuple(sorted((retired & desired) - {new.task_revision}))

@@ -501,12 +501,17 @@ def _with_resolved_policy(
 
     The resolved policy applies until the change finishes.
     """
+
+    def nodes() -> Iterator[Node]:
+        # Read the nodes lazily, because few services need them.
+        yield from tx.all(Node)
+
     tasks = tuple(tx.tasks_of_service(service.id))
     running = {task.revision for task in tasks if task.status.is_up}
     old = (spec_of(tx, service.id, revision) or spec for revision in running)
     # A canary or blue-green strategy declares that the tasks of two revisions may overlap.
     may_overlap = spec.canary.is_enabled and service.spec.canary.is_enabled
-    blocker = None if may_overlap else find_obstacle(spec, tasks, tx.all(Node), old)
+    blocker = None if may_overlap else find_obstacle(spec, tasks, nodes(), old)
     blocker = blocker or find_dependent_obstacle(tx, service)
     status = replace(status, failing_dependents=list_failing_dependents(tx, tasks))
     policy = resolve_policy(status.policy, blocker, is_rollback=status.state.is_rollback)

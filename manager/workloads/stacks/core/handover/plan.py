@@ -224,6 +224,8 @@ def _list_topics(exposure: Exposure) -> set[Hashable]:
 
 def _select(part: Exposure, other: Exposure) -> Exposure:
     """Return the items of `part` that may receive the same traffic as an item of `other`."""
+    if part.is_empty or other.is_empty:
+        return Exposure()
     hosts, aliases = set(map(host_of, other.requests)), set(other.aliases)
     by_number = {(port.published, port.protocol): port for port in other.ports}
     return Exposure(

@@ -140,6 +140,8 @@ def check(tx: Transaction, stack: Stack, release: Release) -> int | None:
 def _describe_loop(view: View, finder: CrashFinder, service: Service) -> Text:
     """Describe a service's crash loop, or return "" if it is within `max_failure_ratio`."""
     crashes = [] if service.is_removing else finder.find_crashes(service)
+    if not crashes:
+        return ""
     tasks = tuple(view.tasks_of_service(service.id))
     loops = find_loops(crashes, tasks)
     spec = service.spec
