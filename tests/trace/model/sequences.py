@@ -7,7 +7,6 @@ A disagreement is printed with only the steps that are needed to cause it.
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from skep.errors import CallError, Code
 from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.database.reconciler.index import LiveIndex
 from tests.trace.model.releases import CANARY, STORAGE, Model
+from tests.trace.model.seeds import check_seeds
 from tests.trace.support import stacks
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.stage import Stage
@@ -365,19 +365,5 @@ def _replay(dependencies: dict[str, str], steps: Sequence[Step]) -> str:
     return ""
 
 
-def main() -> int:
-    """Check a range of seeds, and return 1 if any fails."""
-    parser = argparse.ArgumentParser(description="Check Skep against the model of releases.")
-    parser.add_argument("first_seed", type=int)
-    parser.add_argument("count", type=int)
-    args, failures = parser.parse_args(), 0
-    for seed in range(args.first_seed, args.first_seed + args.count):
-        if report := find_disagreement(seed):
-            failures += 1
-            print(report, flush=True)
-    print(f"{args.count} sequences, {failures} failed")
-    return int(failures > 0)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(check_seeds("Check Skep against the model of releases.", find_disagreement))

@@ -7,7 +7,6 @@ may share it, if that service had several when it let them start.
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Collection, Sequence
 from random import Random
@@ -31,6 +30,7 @@ from skep.manager.api.control.core.lifecycle import take_down_stack
 from skep.manager.api.control.core.services import remove_service, update_service
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.workloads.stacks.core.releases import records
+from tests.trace.model.seeds import check_seeds
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.stacks import DATA, after, db, history, request, shop, version_of
 from tests.trace.support.stage import Stage
@@ -266,19 +266,5 @@ def _replay(seed: int, steps: Sequence[Step]) -> str:
     return ""
 
 
-def main() -> int:
-    """Check a range of seeds, and return 1 if any fails."""
-    parser = argparse.ArgumentParser(description="Check who writes to a volume that moves.")
-    parser.add_argument("first_seed", type=int)
-    parser.add_argument("count", type=int)
-    args, failures = parser.parse_args(), 0
-    for seed in range(args.first_seed, args.first_seed + args.count):
-        if report := find_violation(seed):
-            failures += 1
-            print(report, flush=True)
-    print(f"{args.count} sequences, {failures} failed")
-    return int(failures > 0)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(check_seeds("Check who writes to a volume that moves.", find_violation))
