@@ -292,7 +292,7 @@ class UpdateChecker:
         if after.state is before.state or new.is_stopped:
             return  # Stopping a service pauses its update.
         if after.state in (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED):
-            share = len(after.failed_slots) / max(self._count(new), 1)
+            share = len(after.failed_slots) / max(self._count_remaining(new, tables), 1)
             if action is FailureAction.CONTINUE or share <= before.policy.max_failure_ratio:
                 self.fail(
                     f"{context}: failed slots {after.failed_slots} do not justify a pause under "
@@ -526,6 +526,14 @@ class UpdateChecker:
         """Return a service's desired number of slots, or a global service's actual number."""
         is_global = service.spec.mode is ServiceMode.GLOBAL
         return len(self._slots(service)) if is_global else service.spec.replicas
+
+    def _count_remaining(self, service: Service, tables: Tables) -> int:
+        """Return `_count`, without the slots that a global service loses with their nodes."""
+        if service.spec.mode is not ServiceMode.GLOBAL:
+            return service.spec.replicas
+        pins = (tasks[-1].pinned_node_id or "" for tasks in self._slots(service).values())
+        nodes = filter(None, (tables.get(Node, node_id) for node_id in pins))
+        return sum(node.availability is not Availability.DRAIN for node in nodes)
 
     def _slots(self, service: Service) -> dict[int, list[Task]]:
         slots: dict[int, list[Task]] = {}
