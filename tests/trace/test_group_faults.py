@@ -511,3 +511,24 @@ def test_global_service_takes_a_writer_along_into_a_group(stage: Stage) -> None:
     deploy(stage, owner, app(2, mode=alone.mode), logs)
     assert_paired(stage, 2)
     assert_paired(stage, 2, "app", "logs")
+
+
+@pytest.mark.parametrize("event", ["drain", "crash"])
+def test_global_service_gives_up_a_slot_while_its_new_owner_has_none(
+    stage: Stage, event: str
+) -> None:
+    owner = vpn(mode=ServiceMode.GLOBAL, placement=SECOND_NODE)
+    deploy(stage, owner, vpn(1, "app", mode=owner.mode))
+    stage.set_availability("n2", Availability.DRAIN)
+    run(stage)
+    deploy(stage, owner, app(2, mode=owner.mode))
+    assert versions(stage, "app") == [1]
+    if event == "drain":
+        stage.set_availability("n1", Availability.DRAIN)
+    else:
+        stage.fail("app.n1")
+    run(stage)
+    assert not stage.tasks("app")
+    stage.set_availability("n2", Availability.ACTIVE)
+    run(stage)
+    assert_paired(stage, 1)

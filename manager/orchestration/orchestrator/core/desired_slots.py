@@ -25,7 +25,13 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.domain.writers import find_contested_storage
 from skep.manager.orchestration.orchestrator.core.membership import Membership
-from skep.manager.orchestration.orchestrator.core.slots import Slot, is_given_up, sort_by_age
+from skep.manager.orchestration.orchestrator.core.slots import (
+    Slot,
+    is_given_up,
+    is_live,
+    may_serve,
+    sort_by_age,
+)
 from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
 from skep.manager.orchestration.scheduler.core.filters import accepts_tasks
 
@@ -114,7 +120,7 @@ def _paired(snapshot: Snapshot, membership: Membership, slots: Mapping[int, Slot
         for number, slot in slots.items()
         if number not in misplaced
         if number in desired
-        or (is_early and membership.has_other_owner(slot.current))
+        or (is_early and membership.has_other_owner(slot.current) and _may_wait(snapshot, slot))
         # An owner may be keeping the slot for the same reason.
         or number in membership.instances
     }
@@ -122,6 +128,14 @@ def _paired(snapshot: Snapshot, membership: Membership, slots: Mapping[int, Slot
         retained,
         {number: node_id for number, node_id in desired.items() if number not in slots},
         {number: "its owner has no such slot" for number in slots if number not in retained},
+    )
+
+
+def _may_wait(snapshot: Snapshot, slot: Slot) -> bool:
+    """Return False for a global slot that is down or drained. Nothing tends it without an owner."""
+    tasks = (task for task in slot.tasks if is_live(task) or may_serve(task))
+    return snapshot.spec.mode.is_counted or any(
+        not (snapshot.loss_reason(task) or snapshot.is_draining(task)) for task in tasks
     )
 
 
