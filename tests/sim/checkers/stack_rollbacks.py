@@ -169,9 +169,16 @@ class StackRollbackChecker:
                 continue
             is_alone = (failed.stack_id, failed.number) in self._bases
             is_alone &= (service.id, numbers[-2]) in self._rolled_out
-            targets = numbers[-2:-1] if is_alone else numbers[:-1]
+            # The interrupted deploys may have pruned the service and created it again.
+            earlier = {
+                number: spec
+                for history in self._specs.values()
+                for number, spec in history.items()
+                if spec.name == service.name and number < failed.number
+            }
+            targets = numbers[-2:-1] if is_alone else sorted(earlier)
             restored = specs.get(rollback.number, specs[failed.number])
-            if not any(is_same_definition(specs[number], restored) for number in targets):
+            if not any(is_same_definition(earlier[number], restored) for number in targets):
                 self._fail(f"stack rollback did not restore {service.name} to one of {targets}")
 
     def _record(self, row: StackRevision, revisions: Sequence[Revision], tables: Tables) -> None:

@@ -265,6 +265,8 @@ class UpdateChecker:
         # A partial rollback gives the failed member of a group the restored members' lower count.
         is_paired = new.id in self._members and before.state.is_active and after.state.is_paused
         count = min(old.spec.replicas, new.spec.replicas) if is_paired else old.spec.replicas
+        if new.name in self._released and before.state.is_active and after.state.is_paused:
+            count = new.spec.replicas  # The stack's rollback may have only the count to restore.
         is_same = (
             new.spec == replace(old.spec, replicas=count)
             and new.revision == old.revision
