@@ -54,6 +54,7 @@ from tests.trace.support.groups import (
 from tests.trace.support.members import set_status
 from tests.trace.support.stacks import (
     DATA,
+    START_FIRST,
     crash,
     deploy,
     request,
@@ -532,3 +533,25 @@ def test_global_service_gives_up_a_slot_while_its_new_owner_has_none(
     stage.set_availability("n2", Availability.ACTIVE)
     run(stage)
     assert_paired(stage, 1)
+
+
+def test_missed_slot_is_updated_once_a_slow_slot_has_started(stage: Stage) -> None:
+    def hang(task: Task, state: TaskState | None) -> TaskState | None:
+        return None if task.service_name == "app" and state is TaskState.RUNNING else state
+
+    policy = replace(START_FIRST, healthy_deadline_ns=8 * SECOND_NS)
+    owner, container = vpn(mode=ServiceMode.GLOBAL), ContainerSpec(pid="service:vpn")
+    old, new = (app(n, mode=owner.mode, update=policy, container=container) for n in (1, 2))
+    deploy(stage, owner, old)
+    stage.mark_down("n2")
+    deploy(stage, owner, new)
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
+    stage.remove_task(live(stage, "vpn")[0].id)
+    for _ in range(30):
+        stage.advance(4)
+        stage.work(hang)
+    stage.register("n2")
+    while stage.settle() or stage.work(hang):
+        assert len(live(stage, "app")) == 2
+    run(stage)
+    assert versions(stage, "app") == [2, 2]

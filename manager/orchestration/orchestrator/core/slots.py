@@ -94,8 +94,9 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def needs_no_action(self) -> bool:
-        """Whether the slot has a single task that is progressing normally."""
-        return len(self.tasks) == 1 and is_progressing(self.tasks[0])
+        """Whether the slot has a single task, of the target revision, that is progressing."""
+        task = self.tasks[0]
+        return len(self.tasks) == 1 and task.revision == self.target and is_progressing(task)
 
     @property
     def was_ever_placed(self) -> bool:
