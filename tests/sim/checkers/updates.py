@@ -314,6 +314,8 @@ class UpdateChecker:
                 for task in tables.tasks_of_service(new.id)
                 if task.slot == slot and task.desired_state is not DesiredState.REMOVE
             ]
+            if new.budget_wait and new.spec.mode is ServiceMode.GLOBAL:
+                continue  # The slot may have left the update, while the budget defers its removal.
             if any(task.created_at_ns < new.updated_at_ns for task in remaining):
                 self.fail(f"{context}: slot {slot} is no longer marked as failed")
 
