@@ -555,3 +555,15 @@ def test_missed_slot_is_updated_once_a_slow_slot_has_started(stage: Stage) -> No
         assert len(live(stage, "app")) == 2
     run(stage)
     assert versions(stage, "app") == [2, 2]
+
+
+def test_instance_that_has_not_taken_over_from_a_lost_one_is_replaced_at_once(stage: Stage) -> None:
+    stage.label("n1", zone="a")
+    stage.label("n2", zone="a")
+    deploy(stage, vpn(placement=Placement(constraints=("node.labels.zone == a",))), app())
+    stage.mark_down("n1")
+    run(stage, 4, stalled=("app",))
+    assert [task.status.is_up for task in live(stage, "vpn")] == [True, True]
+    stage.label("n2")
+    stage.settle()
+    assert [task.node_id for task in live(stage, "vpn")] == ["n1", None]

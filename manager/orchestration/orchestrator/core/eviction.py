@@ -115,7 +115,8 @@ def move_slot(snapshot: Snapshot, slot: Slot, reason: str, plan: Plan, moving: i
     """
     old = slot.current
     # An unready task is not stopped for a constraint that no other node may satisfy.
-    is_worth_keeping = may_get_traffic(old) or (is_live(old) and not snapshot.is_draining(old))
+    is_alone = is_live(old) and not slot.predecessors
+    is_worth_keeping = may_get_traffic(old) or (is_alone and not snapshot.is_draining(old))
     if not may_serve(old) and any(map(may_get_traffic, slot.predecessors)):
         is_worth_keeping = False  # It has not taken over yet.
     if not is_worth_keeping or snapshot.is_held_on_drained_node(old):
