@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any, cast
+
 import pytest
 
 from skep.domain.base import ClusterId, pairs, replace
@@ -12,7 +14,9 @@ from skep.domain.spec.canary import NO_CANARY, CanaryPolicy, CanaryPromotion, Up
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import DOCKER, Port, ServiceSpec, StackSpec, UpdateOrder, UpdatePolicy
 from skep.errors import CallError, Rejected
+from skep.manager.controllers.analysis.actor import CanaryJudge
 from skep.manager.controllers.analysis.core import dependents
+from skep.manager.database.reconciler.loop import key_queue
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.restore import build_restored_database
 from skep.manager.database.store.core.transaction import Transaction
@@ -35,7 +39,7 @@ from tests.trace.support.canaries import (
 )
 from tests.trace.support.events import status_of
 from tests.trace.support.members import set_status
-from tests.trace.support.stage import Stage, spec
+from tests.trace.support.stage import Stage, run_sync, spec
 
 
 def container(release: int, replicas: int = 1, **changes: object) -> ServiceSpec:
@@ -320,3 +324,17 @@ def test_promoted_revision_is_not_proven_while_a_task_is_monitored() -> None:
     assert not status_of(stage).is_proven
     wait(stage)
     assert running(stage) == [2, 2]
+
+
+def test_baseline_is_read_at_once_while_another_canary_is_judged() -> None:
+    policy = CanaryPolicy(strategy=UpdateStrategy.CANARY)
+    stage, mailbox = releasing(policy), key_queue("judge")
+    stage.create(replace(web(1, policy, routes=()), name="api"))
+    stage.run()
+    judge = CanaryJudge(stage.env, mailbox, cast("Any", stage.store), stage.term, cast("Any", None))
+    run_sync(judge.started())
+    run_sync(judge.reconcile(run_sync(mailbox.take())))
+    stage.update(web(2, policy, replicas=5))
+    assert len(mailbox) == 0
+    stage.update(replace(web(2, policy, routes=()), name="api"))
+    assert len(mailbox) == 1

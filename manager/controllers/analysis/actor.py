@@ -72,7 +72,10 @@ class CanaryJudge(Reconciler):
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
         assert isinstance(change.row, Service), change
-        return (POLL,) if self._polled_at is None and releases.identify_release(change.row) else ()
+        # By the next regular poll, a new canary's failures could be part of its own baseline.
+        release = releases.identify_release(change.row)
+        earlier = releases.identify_release(change.old) if isinstance(change.old, Service) else None
+        return (POLL,) if release and release != earlier else ()
 
     async def reconcile(self, key: Hashable) -> None:
         if key == POLL:
