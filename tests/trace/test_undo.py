@@ -764,6 +764,19 @@ def test_declaring_a_service_again_replaces_the_release_that_prunes_it(
     assert specified(stage) == {"api": 1, "web": 1, "worker": 1}
 
 
+def test_update_of_a_service_that_awaits_pruning_warns_that_it_joins_the_deploy(
+    stage: Stage,
+) -> None:
+    deploy(stage, api(1), service("worker", 1))
+    deploy(stage, api(2), prune=True)
+    union, removal = stage.update(service("worker", 2)).notes
+    assert "has not finished worker, so this change becomes one release" in union
+    assert removal == "warning: revision 2 removes worker when it completes"
+    run(stage)
+    abort(stage)
+    assert serving(stage, "worker") == ["1"]
+
+
 @pytest.mark.parametrize("undo", [roll_back, abort])
 @pytest.mark.parametrize(("names", "count"), [("ba", 3), ("b", 20)])
 def test_unfinished_renames_are_neither_released_nor_retained(

@@ -581,8 +581,14 @@ def _join(
             f"revision {release.number} is removing service {name!r}, which has storage; to keep "
             "and change it, deploy a stack file that declares it"
         )
-    if progress is None:
-        return new  # The deploy removes the service, or has left it as an orphan.
+    is_joined = len(release.changes) > 1 and not (
+        is_rollback or _is_same_request(old.spec, new.spec)
+    )
+    notes = [_describe_union(release.number, (name,), release)] if is_joined else []
+    if name in status.removed:
+        notes.append(f"warning: revision {release.number} removes {name} when it completes")
+    if progress is None:  # The deploy removes the service, or has left it as an orphan.
+        return replace(new, notes=(*new.notes, *notes))
     is_withdrawn = old.canary is not None and old.canary.phase.keeps_stable and new.canary is None
     if is_withdrawn or (progress.is_waiting and name in _list_handing_over(tx, release)):
         abort = f"first run 'skep service rollback {name}', or " if is_withdrawn else ""
@@ -602,9 +608,6 @@ def _join(
         reason = f"{name} was rolled back by hand"
         release = records.with_status(release, failed="", reason=reason, is_aborted=False)
         records.pause(tx, release, f"paused because {reason}")
-    notes = []
-    if len(release.changes) > 1 and not (is_rollback or _is_same_request(old.spec, new.spec)):
-        notes.append(_describe_union(release.number, (name,), release))
     if progress.is_waiting:
         notes.append(f"warning: {name} no longer gets its version from revision {release.number}")
     return replace(new, notes=(*new.notes, *notes))
