@@ -47,6 +47,19 @@ def test_power_loss_keeps_synced_data_and_a_prefix_of_the_rest() -> None:
     assert any(size % 10 for size in surviving_sizes), "no write was torn"
 
 
+def test_disk_is_slow_until_it_has_finished_the_writes_from_a_slow_period() -> None:
+    async def body(node: SimNode) -> None:
+        node.disk.behavior.slowness = 300.0
+        writing = asyncio.ensure_future(node.env.disk.replace("state", b"new"))
+        await asyncio.sleep(0.0)
+        node.disk.behavior.slowness = 1.0
+        was_slow = node.disk.is_slow
+        await writing
+        assert (was_slow, node.disk.is_slow) == (True, False)
+
+    on_disk(body)
+
+
 def test_torn_write_may_end_in_zeros() -> None:
     tails: list[bytes] = []
 

@@ -380,7 +380,7 @@ def is_troubled(world: World, processes: Sequence[SimNode]) -> bool:
 
 def is_disk_troubled(process: SimNode) -> bool:
     """Return whether a process's disk is slow or full."""
-    return process.disk.behavior.slowness > 1.0 or process.disk.behavior.is_full
+    return process.disk.is_slow or process.disk.behavior.is_full
 
 
 def first_of(died: asyncio.Future[BaseException]) -> Callable[[BaseException], None]:

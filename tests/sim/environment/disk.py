@@ -103,8 +103,13 @@ class SimDisk:
         self._removed: dict[str, bytes] = {}
         self._replacing: dict[str, bytes] = {}
         self._damaged: set[str] = set()
-        self._busy_until = 0.0
+        self._busy_until = self._slow_until = 0.0
         self._life = 0
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the disk is slow, or has yet to finish the work that it accepted while slow."""
+        return self.behavior.slowness > 1.0 or asyncio.get_running_loop().time() < self._slow_until
 
     def view(self, owner: Owner) -> DiskView:
         """Return a process's view of the disk, which is valid until the process dies."""
@@ -121,7 +126,7 @@ class SimDisk:
                 self._files[path] = _Content(bytearray(data), [], bytearray(data))
                 self._trace.note("disk", f"{self.name} killed while replacing {path}: new")
         self._replacing.clear()
-        self._busy_until = 0.0
+        self._busy_until = self._slow_until = 0.0
         self._life += 1
 
     def power_lost(self) -> None:
@@ -272,6 +277,8 @@ class SimDisk:
         # Strictly after the previous operation, because the simulated loop reorders simultaneous
         # callbacks.
         self._busy_until = max(loop.time(), self._busy_until + 1e-6) + latency_s
+        if self.behavior.slowness > 1.0:
+            self._slow_until = self._busy_until
         done: asyncio.Future[None] = asyncio.Future()
         incarnation = self._life
 
