@@ -10,25 +10,31 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.control import AbortServiceRequest, WatchAction
+from skep.domain.messages.session import Assignment
+from skep.domain.principal import Principal
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import NetworkSpec, NetworkUse
+from skep.domain.spec.service import DOCKER, NetworkSpec, NetworkUse
 from skep.manager.api.control.core.canary import abort_service
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from tests.sim.checkers.cluster import ClusterChecker
+from tests.sim.checkers.data import DataChecker, Process
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.releases import ReleaseChecker, version_of
 from tests.sim.checkers.stacks import StackChecker
 from tests.sim.checkers.traffic import TrafficChecker
 from tests.sim.checkers.updates import UpdateChecker
 from tests.sim.cluster.operator_services import with_release
+from tests.sim.cluster.volumes import Directory, Mounted
 from tests.sim.environment.world import SeedFailed, World, simulate
+from tests.support.cdi import gpus, inventory_of, nvidia
 from tests.trace.support import rebalancing, stacks
 from tests.trace.support.canaries import MANUAL
+from tests.trace.support.events import status_of
 from tests.trace.support.groups import app, vpn
 from tests.trace.support.members import set_status
 from tests.trace.support.rebalancing import stage
@@ -247,3 +253,53 @@ def test_update_pauses_because_the_storage_of_a_replaced_one_is_taken() -> None:
     deploy(stage, db(CRASHING))
     deploy(stage, db(CRASHING, mounts=()), db(2, "heir"))
     assert stacks.stack_update(stage).state is UpdateState.PAUSED
+
+
+def test_update_completes_without_a_slot_whose_card_was_unplugged() -> None:
+    stage = start(UpdateChecker(pytest.fail).applied)
+    for name in ("n1", "n2"):
+        stage.register(name, inventory=inventory_of(nvidia(1)))
+    web = partial(service, "web", engine=DOCKER, image="web", container=gpus(1), replicas=2)
+    deploy(stage, web(1))
+    first, second = (stage.task(name).node_id or "" for name in ("web.1", "web.2"))
+    stage.register(second, inventory=inventory_of())
+    stage.deploy(shop(web(2)))
+    stage.settle()
+    stage.set_availability(first, Availability.PAUSE)
+    run(stage)
+    assert status_of(stage).state is UpdateState.COMPLETED
+
+
+def test_scale_down_makes_an_update_stop_first_after_a_change_that_replaces_no_task() -> None:
+    stage = start(UpdateChecker(pytest.fail).applied)
+    cache = partial(db, mounts=(replace(stacks.DATA, source=""),), replicas=2)
+    deploy(stage, cache(1))
+    for spec in (cache(2), cache(3), cache(3, labels=(("team", "data"),))):
+        stage.deploy(shop(spec))
+        stage.settle()
+    stacks.scale(stage, 1, "db")
+    run(stage)
+    assert stacks.commands(stage, "db") == {"3"}
+
+
+def test_task_is_created_in_the_command_that_changes_the_update_order() -> None:
+    checker = DataChecker(lambda _, text: pytest.fail(text))
+    command: list[Change] = []
+    stage = start(lambda changes, _: command.extend(changes))
+    deploy(stage, db(1, update=stacks.START_FIRST))
+    old = stage.task("db.1")
+    stage.deploy(shop(db(2, update=stacks.START_FIRST)))
+    checker.applied(command, stage.store.tables)
+    command.clear()
+    stage.settle()
+    new = stage.task("db.1")
+    stage.deploy(shop(db(3)))
+    checker.applied(sorted(command, key=lambda c: isinstance(c.row, Task)), stage.store.tables)
+
+    mounts = [Mounted("data", stacks.DATA, Directory("n1", "data"))]
+    first, second = (
+        Process("n1", Assignment(task=task, spec=db(1), principal=Principal(user="ann")), mounts)
+        for task in (old, new)
+    )
+    assert new.id != old.id
+    checker.started(second, [first])

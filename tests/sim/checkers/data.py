@@ -116,12 +116,20 @@ class DataChecker:
 
     def applied(self, changes: Sequence[Change], tables: Tables) -> None:
         """Track a command that is applied for the first time."""
+        # A command lists a new task last, even if a later write in it replaces the task's revision.
+        replaced = {
+            (change.row.id, change.old.task_revision): self._now
+            for change in changes
+            if isinstance(change.row, Service) and isinstance(change.old, Service)
+            if change.row.task_revision != change.old.task_revision
+        }
         for change in changes:
             self._now += 1
             row, is_gone = change.row, change.action is WatchAction.REMOVE
             match row:
                 case Task():
-                    self._created_at.setdefault(row.id, self._now)
+                    created_at = replaced.get((row.service_id, row.revision), self._now)
+                    self._created_at.setdefault(row.id, created_at)
                     if row.node_id is not None:
                         self._placed_at.setdefault(row.id, self._now)
                 case Service():

@@ -445,6 +445,8 @@ class UpdateChecker:
         if cause and AFFINITY in dict(cause.details):
             return True
         node = self._nodes.get(placed[-1])
+        if node is not None and _has_lost_device(node, tasks):
+            return True
         is_excluded = node and not are_met(service.spec.task.placement.constraints, node)
         is_pinned = any(storage.is_local for storage in writable_storage_of(service.spec))
         # Constraints apply to all revisions, so a rollback would not help such a slot.
@@ -609,8 +611,10 @@ class UpdateChecker:
         return must_leave and (hands_over or self._forbids_overlap(service, old))
 
     def _spec_of(self, service: Service, task: Task) -> ServiceSpec:
+        """Return a task's spec. Scaling changes the latest spec without replacing its tasks."""
         revision = self._revision(service, task.revision)
-        return service.spec if revision is None else revision.spec
+        is_current = task.revision == service.task_revision
+        return service.spec if revision is None or is_current else revision.spec
 
     def _has_waited(self, service: Service, node: Node, old: Task, new: Task) -> bool:
         """Return whether a successor on another node, if there can be one, has used up its
@@ -771,6 +775,14 @@ def is_serving(task: Task) -> bool:
         and task.status.is_healthy
         and task.status.is_ready
     )
+
+
+def _has_lost_device(node: Node, tasks: Sequence[Task]) -> bool:
+    """Return whether a node no longer has a working device that a slot's last task has used."""
+    last = next(task for task in reversed(tasks) if task.node_id is not None)
+    inventory = node.description.inventory
+    working = {path for device in inventory.devices if not device.problem for path in device.paths}
+    return any(not {*working, *inventory.paths}.issuperset(grant.paths) for grant in last.devices)
 
 
 def _is_prepared(task: Task, service: Service) -> bool:
