@@ -102,6 +102,8 @@ class UpdateChecker:
     """Every spec that a stack's services have had, by stack ID."""
     _numbered_specs: dict[tuple[str, int], ServiceSpec] = field(default_factory=dict)
     """The specs of revisions by service name and number, which outlive the service."""
+    _counts: set[tuple[str, int]] = field(default_factory=set)
+    """The replica counts that each service has had, with its name."""
     _given_up: set[str] = field(default_factory=set)
     _successors: set[str] = field(default_factory=set)
     _just_stopped: set[TaskId] = field(default_factory=set)
@@ -188,6 +190,7 @@ class UpdateChecker:
                     del tasks[row.id]
             case Service():
                 self._services[row.id] = row
+                self._counts.add((row.name, row.spec.replicas))
                 if is_gone:
                     del self._services[row.id]
             case Release():
@@ -265,7 +268,8 @@ class UpdateChecker:
         # A partial rollback gives the failed member of a group the restored members' lower count.
         is_paired = new.id in self._members and before.state.is_active and after.state.is_paused
         count = min(old.spec.replicas, new.spec.replicas) if is_paired else old.spec.replicas
-        if new.name in self._released and before.state.is_active and after.state.is_paused:
+        is_restored = new.name in self._released and (new.name, new.spec.replicas) in self._counts
+        if is_restored and before.state.is_active and after.state.is_paused:
             count = new.spec.replicas  # The stack's rollback may have only the count to restore.
         is_same = (
             new.spec == replace(old.spec, replicas=count)
@@ -314,10 +318,18 @@ class UpdateChecker:
                 for task in tables.tasks_of_service(new.id)
                 if task.slot == slot and task.desired_state is not DesiredState.REMOVE
             ]
-            if new.budget_wait and new.spec.mode is ServiceMode.GLOBAL:
-                continue  # The slot may have left the update, while the budget defers its removal.
+            if new.budget_wait and any(self._must_leave(new, task) for task in remaining):
+                continue  # The slot has left the update, while the budget defers its removal.
             if any(task.created_at_ns < new.updated_at_ns for task in remaining):
                 self.fail(f"{context}: slot {slot} is no longer marked as failed")
+
+    def _must_leave(self, service: Service, task: Task) -> bool:
+        """Return whether a global service's task is on a node that is drained or excluded."""
+        node = self._nodes.get(task.pinned_node_id or NodeId(""))
+        return node is not None and (
+            node.availability is Availability.DRAIN
+            or not are_met(service.spec.task.placement.constraints, node)
+        )
 
     def _check_proof(self, new: Service, status: UpdateStatus, context: str) -> None:
         """Check that the release's serving tasks have passed a health check or the monitor
