@@ -764,17 +764,15 @@ def test_declaring_a_service_again_replaces_the_release_that_prunes_it(
     assert specified(stage) == {"api": 1, "web": 1, "worker": 1}
 
 
-def test_update_of_a_service_that_awaits_pruning_warns_that_it_joins_the_deploy(
-    stage: Stage,
-) -> None:
-    deploy(stage, api(1), service("worker", 1))
+def test_service_that_awaits_pruning_changes_only_through_a_deploy(stage: Stage) -> None:
+    for version in (1, 2):
+        deploy(stage, api(1), service("worker", version))
     deploy(stage, api(2), prune=True)
-    union, removal = stage.update(service("worker", 2)).notes
-    assert "has not finished worker, so this change becomes one release" in union
-    assert removal == "warning: revision 2 removes worker when it completes"
-    run(stage)
-    abort(stage)
-    assert serving(stage, "worker") == ["1"]
+    for change in (lambda: stage.update(service("worker", 3)), lambda: stage.roll_back("worker")):
+        with pytest.raises(CallError, match="revision 3 is removing service 'worker'; to keep"):
+            change()
+    deploy(stage, api(2), service("worker", 3))
+    assert serving(stage, "worker") == ["3"]
 
 
 @pytest.mark.parametrize("undo", [roll_back, abort])

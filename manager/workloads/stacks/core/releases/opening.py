@@ -20,7 +20,6 @@ from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
 from skep.domain.rows.stacks import DeployResult, Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome, ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.storage import has_writable_storage
 from skep.explain.stacks import describe_rollback
 from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
@@ -574,21 +573,13 @@ def _join(
     """Put a service's new spec in the place of the one that an open deploy has for it."""
     name, status = new.name, release.status
     progress = next((change for change in status.services if change.name == name), None)
-    has_data = has_writable_storage(new.spec, tx.tasks_of_service(new.id))
-    if name in status.removed and has_data and not is_rollback:
-        # Nothing would record that this version has had the data.
-        raise failed_precondition(
-            f"revision {release.number} is removing service {name!r}, which has storage; to keep "
-            "and change it, deploy a stack file that declares it"
-        )
-    is_joined = len(release.changes) > 1 and not (
-        is_rollback or _is_same_request(old.spec, new.spec)
-    )
-    notes = [_describe_union(release.number, (name,), release)] if is_joined else []
     if name in status.removed:
-        notes.append(f"warning: revision {release.number} removes {name} when it completes")
-    if progress is None:  # The deploy removes the service, or has left it as an orphan.
-        return replace(new, notes=(*new.notes, *notes))
+        raise failed_precondition(
+            f"revision {release.number} is removing service {name!r}; to keep and change it, "
+            "deploy a stack file that declares it"
+        )
+    if progress is None:
+        return new  # The deploy has left the service as an orphan.
     is_withdrawn = old.canary is not None and old.canary.phase.keeps_stable and new.canary is None
     if is_withdrawn or (progress.is_waiting and name in _list_handing_over(tx, release)):
         abort = f"first run 'skep service rollback {name}', or " if is_withdrawn else ""
@@ -608,6 +599,9 @@ def _join(
         reason = f"{name} was rolled back by hand"
         release = records.with_status(release, failed="", reason=reason, is_aborted=False)
         records.pause(tx, release, f"paused because {reason}")
+    notes = []
+    if len(release.changes) > 1 and not (is_rollback or _is_same_request(old.spec, new.spec)):
+        notes.append(_describe_union(release.number, (name,), release))
     if progress.is_waiting:
         notes.append(f"warning: {name} no longer gets its version from revision {release.number}")
     return replace(new, notes=(*new.notes, *notes))
