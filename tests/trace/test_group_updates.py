@@ -25,6 +25,8 @@ from skep.domain.spec.service import (
 )
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
+from skep.manager.orchestration.orchestrator.core.reconcile import reconcile
+from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from tests.trace.support.events import stage, status_of
 from tests.trace.support.groups import (
     GIB,
@@ -326,3 +328,16 @@ def test_failed_scaling_restores_the_count_of_a_pruned_member(stage: Stage, coun
     run(stage, 400)
     assert stage.service("app").spec.replicas == 2
     assert_paired(stage, 2)
+
+
+def test_rejected_owner_does_not_stop_the_serving_dependent_of_its_dependent(stage: Stage) -> None:
+    others = app(), app(name="logs", owner="app")
+    deploy(stage, vpn(update=STOP_FIRST), *others)
+    serving = stage.task("logs.1")
+    stage.deploy(shop(vpn(2, update=STOP_FIRST), *others))
+    stage.settle()
+    stage.report(stage.task("vpn.1"), TaskState.REJECTED, "no such image")
+    tables = stage.store.tables
+    plan = reconcile(read_snapshot(tables, stage.service("logs"), stage.store.wall_ns))
+    assert [task.stop_cause for task in plan.updated.values()] == ["its owner is gone"]
+    assert serving.id not in plan.updated

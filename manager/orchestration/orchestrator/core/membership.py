@@ -130,9 +130,9 @@ class Membership:
         return [] if owner is None else [owner, *self.list_owners(owner)]
 
     def has_owners(self, task: Task) -> bool:
-        """Return whether all tasks to which a task is bound are still desired."""
+        """Return whether all tasks to which a task is bound, directly or not, are still desired."""
         owners = (self.view.get(Task, task_id) for task_id in task.owner_task_ids)
-        return all(owner is not None and _is_desired(owner) for owner in owners)
+        return all(owner and _is_desired(owner) and self.has_owners(owner) for owner in owners)
 
     def has_other_owner(self, task: Task) -> bool:
         """Return whether a dependent's desired task is from before it got its current owner."""
