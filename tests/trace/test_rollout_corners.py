@@ -776,3 +776,21 @@ def test_late_slot_waits_for_a_down_slot_that_is_about_to_be_placed(stage: Stage
         assert len(running(stage)) >= 2
     run(stage)
     assert running(stage) == [2, 2, 2]
+
+
+def test_deadline_of_a_refilled_slot_counts_from_the_exit_of_its_removed_task(stage: Stage) -> None:
+    policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST, healthy_deadline_ns=10 * SECOND_NS)
+    stage.create(service("web", replicas=2, update=policy))
+    run(stage)
+    stage.update(service("web", update=policy))
+    stage.settle()
+    (removed,) = (task for task in stage.tasks() if not task.is_wanted)
+    stage.update(service("web", 2, replicas=2, update=policy))
+    for _ in range(20):
+        stage.work(lambda task, state: None if task.id == removed.id else state)
+        stage.advance(1.0)
+    stage.report(removed, TaskState.SHUTDOWN)
+    run(stage, 4, stalled=("web",))
+    run(stage)
+    assert status_of(stage).state is UpdateState.COMPLETED
+    assert stage.store.tables.get(Task, removed.id) is None

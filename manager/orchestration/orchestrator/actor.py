@@ -33,6 +33,7 @@ from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
 from skep.manager.orchestration.orchestrator.core.plan import Plan
 from skep.manager.orchestration.orchestrator.core.reaper import (
+    find_awaited,
     find_last_healthy,
     is_needed_by_group,
     reapable_tasks,
@@ -355,6 +356,7 @@ class Reaper(ServiceReconciler):
         deleted = list(itertools.islice(unneeded, CHANGES_LIMIT))
         if service is not None and deleted:
             needed = watched_crashes(tx, service) | find_last_healthy(tx, service)
+            needed |= find_awaited(tx, service)
             deleted = [task for task in deleted if task.id not in needed]
             service = downgrades.record_starts(tx, service, deleted)
         for task in deleted:

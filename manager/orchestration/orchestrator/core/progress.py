@@ -493,9 +493,10 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
     membership, tasks = snapshot.membership, snapshot.tasks_in_slot(slot.number)
     former = () if membership is None else membership.list_former(tasks)
-    for task in (*slot.tasks, *former):
-        if task.revision != current.revision and task.finished_at_ns is not None:
-            since_ns = max(since_ns, task.finished_at_ns)
+    removed = [task for task in tasks if task.desired_state is DesiredState.REMOVE]
+    for task in (*slot.tasks, *former, *removed):
+        if task.revision != current.revision or task in removed:
+            since_ns = max(since_ns, task.finished_at_ns or 0)
         # Allow as much time for preparation as if the predecessor were stopping concurrently.
         is_retained = is_waiting and task.is_wanted and task is not current
         if is_retained or snapshot.is_stopping(task):

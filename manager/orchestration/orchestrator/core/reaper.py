@@ -114,6 +114,22 @@ def find_last_healthy(view: View, service: Service) -> set[str]:
     return set() if last is None or service.is_removing else {last.id}
 
 
+def find_awaited(view: View, service: Service) -> set[str]:
+    """Return the IDs of the removed tasks that were still stopping when their slot was refilled.
+
+    They are retained during an update, because the slot's healthy deadline counts from their exit.
+    """
+    is_updating = service.update is not None and service.update.state.is_active
+    tasks = view.tasks_of_service(service.id) if is_updating else ()
+    filled_at_ns = {task.slot: task.created_at_ns for task in tasks if task.is_wanted}
+    return {
+        task.id
+        for task in tasks
+        if task.desired_state is DesiredState.REMOVE
+        if task.created_at_ns < filled_at_ns.get(task.slot, 0) <= (task.finished_at_ns or 0)
+    }
+
+
 def is_needed_by_group(view: View, task: Task) -> bool:
     """Return whether the row of a finished task is needed for a binding.
 
