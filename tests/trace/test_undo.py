@@ -768,9 +768,11 @@ def test_service_that_awaits_pruning_changes_only_through_a_deploy(stage: Stage)
     for version in (1, 2):
         deploy(stage, api(1), service("worker", version))
     deploy(stage, api(2), prune=True)
-    for change in (lambda: stage.update(service("worker", 3)), lambda: stage.roll_back("worker")):
-        with pytest.raises(CallError, match="revision 3 is removing service 'worker'; to keep"):
-            change()
+    rejection = "revision 3 is removing service 'worker'; to keep"
+    with pytest.raises(CallError, match=rejection):
+        stage.update(service("worker", 3))
+    with pytest.raises(CallError, match=rejection):
+        stage.roll_back("worker")
     deploy(stage, api(2), service("worker", 3))
     assert serving(stage, "worker") == ["3"]
 
