@@ -89,6 +89,7 @@ class Model:
         """Update one service, which waits for no dependency."""
         if release := self._find_unfinished_deploy(name):
             release.after[name], release.is_paused = version, release.is_withdrawn
+            release.failed = ""
             release.waiting.discard(name)
             self._make_latest(release)
             self._apply(name, version)
@@ -117,7 +118,7 @@ class Model:
                 if {self.get_requested(name), self.services[name].target} != {version}
             }
             is_useful = changes or any(r.is_paused and r in self._open for r in undone)
-            earlier = (r for r in self._history if r.kind == "rollback" and r not in undone)
+            earlier = (r for r in self._history if r not in undone)
             failed = {(r.failed, r.after[r.failed]) for r in earlier if r.failed in r.after}
             if (
                 is_useful
@@ -199,6 +200,7 @@ class Model:
             new.waiting.discard(name)
             if version and new.kind == "rollback":
                 self._restore(name, version)
+                self.services[name].released = version
             elif version == self.services[name].target or new.kind == "update":
                 self._apply(name, version)
             elif version:
@@ -323,7 +325,9 @@ class Model:
         """Finish all that can be finished. Bad versions fail last, one service at a time."""
         while True:
             failing = [name for name in self.services if not self._roll_out(name)]
-            if any(self._advance(release) for release in self._open if not release.is_paused):
+            # A release is committed before the services that it has unblocked are rolled out.
+            active = (r for r in tuple(self._open) if r in self._open and not r.is_paused)
+            if sum(map(self._advance, active)):
                 continue
             if not failing:
                 return
