@@ -357,6 +357,13 @@ class DependencyChecker:
             return self._find_unmet_behind(on)
         if status is None:
             return message if on in self.specs and dependency.is_required else ""
+        if (
+            change
+            and dependency.is_required
+            and not self.is_rollback
+            and self.failure_reason(change)
+        ):
+            return message  # It may be healthy, but only because it has been rolled back.
         # The other members of its group may be waiting for this very dependency.
         status = self._get_status_alone(status)
         if self._is_met(status, condition, is_changed=change is not None):
