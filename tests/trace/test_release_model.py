@@ -14,6 +14,10 @@ SEQUENCES = 60
 # Seeds in which a deploy retries the bad version of an explicit target. They depend on the weights.
 RETRIED_TARGETS = (20581, 21191, 21364)
 UNCHANGED_TARGET = 31015
+# A failed fix keeps a service that the rollback before it has yet to remove.
+REDECLARED_SERVICE = 1403
+# The model has predicted these wrongly.
+MODEL_CORRECTIONS = (5942888, 5943402, 5943608)
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {
@@ -66,6 +70,12 @@ REGRESSIONS = {
     "a hotfix's revision does not release an aborted canary": (
         "deploy api; deploy_part web; abort api; roll_back_to web"
     ),
+    "a dependency that has been rolled back does not unblock its release": (
+        "deploy api,web --keep; abort api; deploy_part web --keep"
+    ),
+    "an update that fixes a rollback is not undone to the version that failed": (
+        "deploy db,extra missing; roll_back_to db; update db; roll_back db"
+    ),
 }
 
 # Each rule has the code to replace, its replacement, and a seed that notices.
@@ -102,7 +112,10 @@ ABLATIONS: dict[str, tuple[object, str, object, int]] = {
 }
 
 
-@pytest.mark.parametrize("seed", [*range(SEQUENCES), *RETRIED_TARGETS, UNCHANGED_TARGET])
+@pytest.mark.parametrize(
+    "seed",
+    [*range(SEQUENCES), *RETRIED_TARGETS, UNCHANGED_TARGET, REDECLARED_SERVICE, *MODEL_CORRECTIONS],
+)
 def test_random_sequence(seed: int) -> None:
     assert not (report := find_disagreement(seed)), report
 

@@ -376,9 +376,9 @@ def _read_change(
 
 
 def _follow_rollback(view: View, change: SpecChange) -> SpecChange:
-    """Return a change that starts from the spec that a rollback has committed."""
+    """Return a change from the spec that a rollback has committed, or has yet to remove."""
     service = view.named(Service, change.name)
-    if service is None or service.is_removing or change.after is None:
+    if service is None or service.is_removing:
         return replace(change, before=change.after, revision=change.after and change.revision)
     if service.canary is None:
         service = replace(service, update=None)
@@ -523,11 +523,13 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         change = _read_change(tx, old, new.spec, by_name(stack.spec.services).get(new.name))
         if holder is not None and holder.kind is ReleaseKind.ROLLBACK:
             change = replace(_follow_rollback(tx.base, change), after=new.spec)
-            records.save(tx, _as_resumed(holder, tx.now_ns))
         elif holder is not None:
             change = replace(holder.changes[0], after=new.spec)
             records.discard(tx, holder)
         _detach(tx, stack.id, {new.name})
+        # Resume only the rest of a rollback. The detached part still records its failure.
+        if holder is not None and (rest := tx.get(Release, holder.id)):
+            records.save(tx, _as_resumed(rest, tx.now_ns))
         is_undo = restored and (records.forget(tx, new, restored) or holder is not None)
         if not is_undo:
             _record(tx, stack, change, new.revision)
