@@ -67,11 +67,12 @@ def restore_latest(view: View, stack: Stack) -> Restoration | None:
 
 
 def _has_failed(spec: ServiceSpec, releases: Sequence[Release]) -> bool:
-    """Return whether the latest release of a service has left it failing with this version."""
+    """Return whether the latest release of a version has left its service failing."""
     for release in releases:
         for change in release.changes:
-            if change.name == spec.name and change.after and change.before != change.after:
-                return release.status.failed == spec.name and is_same_version(change.after, spec)
+            new = change.after if change.name == spec.name else None
+            if new and new != change.before and is_same_version(new, spec):
+                return release.status.failed == spec.name
     return False
 
 
