@@ -14,10 +14,10 @@ SEQUENCES = 60
 # Seeds in which a deploy retries the bad version of an explicit target. They depend on the weights.
 RETRIED_TARGETS = (20581, 21191, 21364)
 UNCHANGED_TARGET = 31015
-# A failed fix keeps a service that the rollback before it has yet to remove.
-REDECLARED_SERVICE = 1403
+# A rollback skips a failed version that an intermediate release has replaced.
+REPLACED_FAILURE = 7002181
 # The model has predicted these wrongly.
-MODEL_CORRECTIONS = (5942888, 5943402, 5943608)
+MODEL_CORRECTIONS = (1403, 5942888, 5943402, 5943608, 7001196, 7001472, 7005938)
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {
@@ -114,7 +114,7 @@ ABLATIONS: dict[str, tuple[object, str, object, int]] = {
 
 @pytest.mark.parametrize(
     "seed",
-    [*range(SEQUENCES), *RETRIED_TARGETS, UNCHANGED_TARGET, REDECLARED_SERVICE, *MODEL_CORRECTIONS],
+    [*range(SEQUENCES), *RETRIED_TARGETS, UNCHANGED_TARGET, REPLACED_FAILURE, *MODEL_CORRECTIONS],
 )
 def test_random_sequence(seed: int) -> None:
     assert not (report := find_disagreement(seed)), report

@@ -172,6 +172,10 @@ class Model:
             for name, version in versions.items()
             if version != self.get_requested(name) or self._is_retry(name)
         }
+        is_retry = bool(changed) and all(
+            versions[name] == self.services[name].target and not self._find_open(name)
+            for name in changed
+        )
         new.before = {name: self.services[name].released for name in changed}
         new.after = {name: versions[name] for name in changed}
         for old in tuple(self._open):
@@ -186,21 +190,23 @@ class Model:
                 new.waiting |= old.waiting
             else:
                 old.is_paused &= not is_replaced
-                for name in (n for n, v in old.after.items() if is_replaced and not v):
-                    new.before.setdefault(name, self.services[name].released)
-                    new.after.setdefault(name, 0)
+                if old.kind == "rollback":
+                    new.before |= {name: old.after[name] for name in shared}
+                # A deploy takes over the removals of a rollback that it interrupts.
+                names = old.after if is_replaced and new.kind != "update" else ()
+                for name in (n for n in names if not (old.after[n] or versions.get(n))):
+                    new.before[name], new.after[name] = self.services[name].released, 0
                     shared.add(name)
                 for name in shared:
                     self._commit_separately(old, name)
         self._open.append(new)
-        if not is_undo and (new.after or new.kind != "rollback"):
+        if not (is_undo or is_retry) and (new.after or new.kind != "rollback"):
             self._history.append(new)
         for name in new.after.keys() & versions.keys():
             version = new.after[name] = versions[name]
             new.waiting.discard(name)
             if version and new.kind == "rollback":
                 self._restore(name, version)
-                self.services[name].released = version
             elif version == self.services[name].target or new.kind == "update":
                 self._apply(name, version)
             elif version:

@@ -376,9 +376,9 @@ def _read_change(
 
 
 def _follow_rollback(view: View, change: SpecChange) -> SpecChange:
-    """Return a change from the spec that a rollback has committed, or has yet to remove."""
+    """Return a change that starts from the spec that a rollback has committed."""
     service = view.named(Service, change.name)
-    if service is None or service.is_removing:
+    if service is None or service.is_removing or change.after is None:
         return replace(change, before=change.after, revision=change.after and change.revision)
     if service.canary is None:
         service = replace(service, update=None)
@@ -498,7 +498,8 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         restored: For a rollback, the service's revision that it restores.
 
     Raises:
-        CallError: The change would discard a part of a deploy that the rest cannot do without.
+        CallError: A release is removing the service, or the change would discard a part of a deploy
+            that the rest cannot do without.
     """
     stack = tx.get(Stack, new.stack_id or "")
     if stack is None or stack.is_removing:
@@ -517,6 +518,11 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         is_retry = holder is not None and (is_paused or holder.status.failed == new.name)
         if holder is not None and is_retry and new.update != old.update and not restored:
             records.save(tx, _as_resumed(holder, tx.now_ns))
+    elif holder is not None and new.name in holder.status.removed:
+        raise failed_precondition(
+            f"revision {holder.number} is removing service {new.name!r}; to keep and change it, "
+            "run 'skep up' with a stack file that declares it"
+        )
     elif holder is not None and holder.kind is ReleaseKind.DEPLOY:
         new = _join(tx, holder, old, new, is_rollback=bool(restored))
     else:
@@ -575,11 +581,6 @@ def _join(
     """Put a service's new spec in the place of the one that an open deploy has for it."""
     name, status = new.name, release.status
     progress = next((change for change in status.services if change.name == name), None)
-    if name in status.removed:
-        raise failed_precondition(
-            f"revision {release.number} is removing service {name!r}; to keep and change it, "
-            "deploy a stack file that declares it"
-        )
     if progress is None:
         return new  # The deploy has left the service as an orphan.
     is_withdrawn = old.canary is not None and old.canary.phase.keeps_stable and new.canary is None
