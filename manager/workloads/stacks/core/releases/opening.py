@@ -526,21 +526,29 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
     elif holder is not None and holder.kind is ReleaseKind.DEPLOY:
         new = _join(tx, holder, old, new, is_rollback=bool(restored))
     else:
-        change = _read_change(tx, old, new.spec, by_name(stack.spec.services).get(new.name))
-        if holder is not None and holder.kind is ReleaseKind.ROLLBACK:
-            change = replace(_follow_rollback(tx.base, change), after=new.spec)
-        elif holder is not None:
-            change = replace(holder.changes[0], after=new.spec)
-            records.discard(tx, holder)
-        _detach(tx, stack.id, {new.name})
-        # Resume only the rest of a rollback. The detached part still records its failure.
-        if holder is not None and (rest := tx.get(Release, holder.id)):
-            records.save(tx, _as_resumed(rest, tx.now_ns))
-        is_undo = restored and (records.forget(tx, new, restored) or holder is not None)
-        if not is_undo:
-            _record(tx, stack, change, new.revision)
+        _open_separately(tx, holder, old, new, restored)
     _restart_dependents(tx, stack, old)
     return new
+
+
+def _open_separately(
+    tx: Transaction, holder: Release | None, old: Service, new: Service, restored: int
+) -> None:
+    """Take a service out of an unfinished update or rollback, if any, and record its change."""
+    stack = records.get_stack(tx, new.stack_id or "")
+    change = _read_change(tx, old, new.spec, by_name(stack.spec.services).get(new.name))
+    if holder is not None and holder.kind is ReleaseKind.ROLLBACK:
+        change = replace(_follow_rollback(tx.base, change), after=new.spec)
+    elif holder is not None:
+        change = replace(holder.changes[0], after=new.spec)
+        records.discard(tx, holder)
+    _detach(tx, stack.id, {new.name})
+    # Resume only the rest of a rollback. The detached part still records its failure.
+    if holder is not None and (rest := tx.get(Release, holder.id)):
+        records.save(tx, _as_resumed(rest, tx.now_ns))
+    is_undo = restored and (records.forget(tx, new, restored) or holder is not None)
+    if not is_undo:
+        _record(tx, stack, change, new.revision)
 
 
 def record_removal(tx: Transaction, stack: Stack, service: Service, number: int) -> None:
