@@ -17,7 +17,20 @@ UNCHANGED_TARGET = 31015
 # A rollback skips a failed version that an intermediate release has replaced.
 REPLACED_FAILURE = 7002181
 # The model has predicted these wrongly.
-MODEL_CORRECTIONS = (1403, 5942888, 5943402, 5943608, 7001196, 7001472, 7005938)
+MODEL_CORRECTIONS = (
+    1403,
+    5942888,
+    5943402,
+    5943608,
+    7001196,
+    7001472,
+    7005938,
+    8000072,
+    8002458,
+    8004570,
+    8005678,
+    9003029,
+)
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {

@@ -26,6 +26,8 @@ class Service:
     canary: int = 0
     released: int = 1
     """The last version that was rolled out, promoted or restored."""
+    restored: int = 0
+    """Its target, if an automatic rollback has committed that, even though it may be failing."""
     previous: int = 0
     """What the service's own rollback restores."""
     has_undone: bool = False
@@ -65,8 +67,10 @@ class Model:
         """The number of the current request."""
         self.data = 1
         """The last version that has started on the volume, or that a user has rolled back to."""
-        self.withdrawn: set[tuple[str, int]] = set()
+        self._withdrawn: set[tuple[str, int]] = set()
         """The versions that have been rolled back, and not applied again."""
+        self._withdrawn_by: dict[float, set[tuple[str, int]]] = {1: set()}
+        """Those versions when each request created a revision, unless its release applied them."""
         self._promoted = {1}
         self._dependencies = dependencies
         self._open: list[Release] = []
@@ -81,9 +85,10 @@ class Model:
 
     # Requests
 
-    def deploy(self, versions: Versions, *, keep: bool = False) -> None:
-        """Deploy all services with pruning, or only some."""
-        self._open_release(Release("deploy", self.number, {}, {}, keep=keep), versions)
+    def deploy(self, versions: Versions, *, keep: bool = False, is_repeated: bool = False) -> None:
+        """Deploy all services with pruning, or only some. The file may be the stack's last one."""
+        release = Release("deploy", self.number, {}, {}, keep=keep)
+        self._open_release(release, versions, is_repeated=is_repeated)
 
     def update(self, name: str, version: int) -> None:
         """Update one service, which waits for no dependency."""
@@ -129,8 +134,13 @@ class Model:
                 return True
         return False
 
-    def can_restore(self, versions: Versions, withdrawn: set[tuple[str, int]]) -> bool:
-        """Return whether `--to` accepts a revision, before which some versions were `withdrawn`."""
+    def note_revision(self, number: float) -> None:
+        """Record that request `number` may have created a revision."""
+        self._withdrawn_by[number] = set(self._withdrawn)
+
+    def can_restore(self, number: float, versions: Versions) -> bool:
+        """Return whether `--to` accepts the revision that request `number` has created."""
+        withdrawn = self._withdrawn_by[number]
         return not any(
             (name, version) in withdrawn or (name == CANARY and version not in self._promoted)
             for name, version in versions.items()
@@ -149,6 +159,7 @@ class Model:
         last = next((r for r in reversed(self._history) if name in r.before), None)
         if release := self._find_unfinished_deploy(name):
             release.after[name], release.is_paused, release.is_withdrawn = version, True, True
+            release.failed = ""
             release.waiting.discard(name)
         elif last and (
             not service.has_undone or (last.is_withdrawn and last.before[name] == version)
@@ -165,18 +176,19 @@ class Model:
 
     # Releases
 
-    def _open_release(self, new: Release, versions: Versions, *, is_undo: bool = False) -> None:
+    def _open_release(
+        self, new: Release, versions: Versions, *, is_undo: bool = False, is_repeated: bool = False
+    ) -> None:
         is_whole = len(versions) == len(self.services)
         changed = {
             name
             for name, version in versions.items()
             if version != self.get_requested(name) or self._is_retry(name)
         }
-        is_retry = bool(changed) and all(
-            versions[name] == self.services[name].target and not self._find_open(name)
-            for name in changed
-        )
-        new.before = {name: self.services[name].released for name in changed}
+        # A retry changes nothing that could be undone, unless it replaces a deploy or an update.
+        is_retry = bool(changed) and all(versions[n] == self.get_requested(n) for n in changed)
+        is_retry &= is_repeated or new.kind == "rollback"
+        new.before = {n: self.services[n].restored or self.services[n].released for n in changed}
         new.after = {name: versions[name] for name in changed}
         for old in tuple(self._open):
             shared = changed & old.after.keys()
@@ -184,6 +196,7 @@ class Model:
                 self._is_finished(old, name) for name in shared
             )
             if is_replaced and old.kind != "rollback":
+                is_retry &= old not in self._history
                 self._discard(old)
                 new.before |= old.before
                 new.after = old.after | new.after
@@ -246,6 +259,8 @@ class Model:
             return
         if is_partial:
             self._commit_separately(release, STORAGE)
+        for name, version in release.before.items():
+            self.services[name].restored = version if version == self.services[name].target else 0
         self._discard(release)
         for name, version in versions.items():
             if not version:
@@ -281,6 +296,7 @@ class Model:
         ready = {name for name in names if self._dependencies.get(name) in (None, *met)}
         for name in ready:
             self._apply(name, release.after[name])
+            self._withdrawn_by.get(release.number, set()).discard((name, release.after[name]))
         release.waiting -= ready
         return bool(ready)
 
@@ -343,16 +359,16 @@ class Model:
         service = self.services[name]
         if version != service.target:
             service.target, service.canary, service.previous = version, 0, service.released
-            service.has_undone = False
-            self.withdrawn.discard((name, version))
+            service.has_undone, service.restored = False, 0
+            self._withdrawn.discard((name, version))
         service.has_failed = False
 
     def _restore(self, name: str, version: int) -> None:
         service = self.services[name]
         if version != service.target:
-            self.withdrawn = {*self.withdrawn, (name, service.target)} - {(name, version)}
+            self._withdrawn = {*self._withdrawn, (name, service.target)} - {(name, version)}
             service.target, service.canary, service.previous = version, 0, 0
-            service.released, service.is_restoring = version, name == CANARY
+            service.released, service.restored, service.is_restoring = version, 0, name == CANARY
             self.data = version if name == STORAGE else self.data
         service.has_failed = False
 

@@ -106,8 +106,8 @@ class Run:
         self._stage.store.on_commit, LiveIndex.passes_per_check = lambda _: None, None
         self._stage.register("n1")
         self._file = dict.fromkeys(NAMES, 1)
-        self._revisions: dict[int, tuple[float, set[tuple[str, int]]]] = {1: (1, set())}
-        """The step that has created each stack revision, and the versions withdrawn by then."""
+        self._revisions: dict[int, float] = {1: 1}
+        """The step that has created each stack revision."""
         self._stage.deploy(self._build_stack())
         self._settle()
 
@@ -123,18 +123,20 @@ class Run:
         if not description:
             self.steps.pop()
             return
-        self._revisions.setdefault(stage.stack().revision, (step.number, set(model.withdrawn)))
+        self._note_revision(step.number)
         model.settle()
         self._settle()
         # An automatic rollback comes between two steps.
-        self._revisions.setdefault(
-            stage.stack().revision, (step.number + 0.5, set(model.withdrawn))
-        )
+        self._note_revision(step.number + 0.5)
         actual = {name: set(map(int, stacks.commands(stage, name))) for name in NAMES}
         self.log.append(f"{step.number}: {description} -> {_describe(actual)}")
         expected = {name: {s.serving, s.canary} - {0} for name, s in model.services.items()}
         if actual != expected:
             raise Disagreement(f"expected {_describe(expected)}")
+
+    def _note_revision(self, number: float) -> None:
+        self._revisions.setdefault(self._stage.stack().revision, number)
+        self._model.note_revision(number)
 
     def _deploy(self, step: Step) -> str:
         self._edit_file(step)
@@ -147,8 +149,9 @@ class Run:
         service = self._model.services[CANARY]
         if self._file[CANARY] == service.serving != service.released:
             return ""  # A version that has all traffic cannot be a canary.
-        self._stage.deploy(self._build_stack(), prune=True, keep_on_failure=step.keep)
-        self._model.deploy(self._file, keep=step.keep)
+        spec = self._build_stack()
+        self._model.deploy(self._file, keep=step.keep, is_repeated=spec == self._stage.stack().spec)
+        self._stage.deploy(spec, prune=True, keep_on_failure=step.keep)
         return f"deploy {self._describe_file(NAMES)}{' --keep' * step.keep}"
 
     def _deploy_part(self, step: Step) -> str:
@@ -210,8 +213,8 @@ class Run:
             return ""
         row, data = rows[step.choice % len(rows)], self._model.data
         versions = {spec.name: int(spec.task.run.command[1]) for spec in row.spec.services}
-        number, withdrawn = self._revisions[row.number]
-        if not self._model.can_restore(versions, withdrawn):
+        number = self._revisions[row.number]
+        if not self._model.can_restore(number, versions):
             try:
                 self._send_rollback(row.spec, data, rollback_to=row.number)
             except CallError as error:
