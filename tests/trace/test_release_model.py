@@ -30,6 +30,8 @@ MODEL_CORRECTIONS = (
     8004570,
     8005678,
     9003029,
+    10001527,
+    10002531,
 )
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".

@@ -204,7 +204,8 @@ class Model:
             else:
                 old.is_paused &= not is_replaced
                 if old.kind == "rollback":
-                    new.before |= {name: old.after[name] for name in shared}
+                    # It has committed its specs, except for a canary that it has left waiting.
+                    new.before |= {name: old.after[name] for name in shared - {CANARY}}
                 # A deploy takes over the removals of a rollback that it interrupts.
                 names = old.after if is_replaced and new.kind != "update" else ()
                 for name in (n for n in names if not (old.after[n] or versions.get(n))):
