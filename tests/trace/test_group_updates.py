@@ -341,3 +341,19 @@ def test_rejected_owner_does_not_stop_the_serving_dependent_of_its_dependent(sta
     plan = reconcile(read_snapshot(tables, stage.service("logs"), stage.store.wall_ns))
     assert [task.stop_cause for task in plan.updated.values()] == ["its owner is gone"]
     assert serving.id not in plan.updated
+
+
+def test_rollback_into_a_group_waits_for_a_slot_whose_old_task_was_stopping(stage: Stage) -> None:
+    deploy(stage, vpn(), app(update=STOP_FIRST))
+    old = stage.task("app.1")
+    stage.deploy(shop(vpn(), vpn(2, "app", update=STOP_FIRST)))
+    stage.settle()
+    stage.report(stage.task("app.1"), TaskState.READY)
+    stage.settle()
+    assert [task.id for task in stage.tasks("app") if not task.is_wanted] == [old.id]
+    stage.roll_back("app")
+    run(stage, 10, stalled=["app"])
+    assert status_of(stage, "app").state is UpdateState.ROLLBACK_STARTED
+    run(stage)
+    assert status_of(stage, "app").state is UpdateState.ROLLBACK_COMPLETED
+    assert_paired(stage, 1)

@@ -100,7 +100,7 @@ def slot_update(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> SlotUpd
         return SlotUpdate(slot, phase)
     if _is_from_earlier_update(slot, status):
         return SlotUpdate(slot, Phase.OUTDATED)
-    if _is_untouched(slot, status):
+    if _is_untouched(snapshot, slot, status):
         return SlotUpdate(slot, Phase.DONE)
     # The slot needs its old task to stop, even if an earlier attempt has failed.
     if _may_take_over(snapshot, slot):
@@ -371,7 +371,7 @@ def _is_from_earlier_update(slot: Slot, status: UpdateStatus) -> bool:
     return current is not slot.tasks[-1] or current.status.state in FAILURES
 
 
-def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
+def _is_untouched(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> bool:
     """Return whether a rollback can skip a slot because it still runs the restored revision."""
     if status.state is not UpdateState.ROLLBACK_STARTED:
         return False
@@ -386,9 +386,16 @@ def _is_untouched(slot: Slot, status: UpdateStatus) -> bool:
     # The current task may continue a chain of replacements that started before the rollback. The
     # chain does not count if it had already terminated by then, or if it ran alongside a task of
     # another revision.
-    alive = {task.id: task for task in slot.tasks if _was_alive(task, status.started_at_ns)}
+    tasks = _with_former(snapshot, slot)
+    alive = {task.id: task for task in tasks if _was_alive(task, status.started_at_ns)}
     follows_one = any(task.id in alive for task in slot.chain)
     return follows_one and all(task.revision == slot.current.revision for task in alive.values())
+
+
+def _with_former(snapshot: Snapshot, slot: Slot) -> tuple[Task, ...]:
+    """Return a slot's tasks, and the stopped tasks from before a dependent got its owner."""
+    membership, tasks = snapshot.membership, snapshot.tasks_in_slot(slot.number)
+    return *slot.tasks, *(() if membership is None else membership.list_former(tasks))
 
 
 def _was_alive(task: Task, at_ns: int) -> bool:
@@ -491,10 +498,9 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
     since_ns = max(status.started_at_ns, _unavailable_since_ns(slot, status))
     since_ns = max(since_ns, *_list_waits_ns(snapshot, slot), _budget_wait_ns(snapshot, slot))
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
-    membership, tasks = snapshot.membership, snapshot.tasks_in_slot(slot.number)
-    former = () if membership is None else membership.list_former(tasks)
+    tasks = snapshot.tasks_in_slot(slot.number)
     removed = [task for task in tasks if task.desired_state is DesiredState.REMOVE]
-    for task in (*slot.tasks, *former, *removed):
+    for task in (*_with_former(snapshot, slot), *removed):
         if task.revision != current.revision or task in removed:
             since_ns = max(since_ns, task.finished_at_ns or 0)
         # Allow as much time for preparation as if the predecessor were stopping concurrently.
