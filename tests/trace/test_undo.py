@@ -777,13 +777,18 @@ def test_service_that_awaits_pruning_changes_only_through_a_deploy(stage: Stage)
     assert serving(stage, "worker") == ["3"]
 
 
-def test_service_that_a_rollback_has_yet_to_remove_cannot_be_updated(stage: Stage) -> None:
+def test_update_of_a_service_that_a_rollback_was_removing_is_undone_by_removing_it(
+    stage: Stage,
+) -> None:
     deploy(stage, web(1))
     deploy(stage, web(2), service("worker", 1))
     stack = stage.stack()
     stage.deploy(stack.spec, prune=True, rollback=True, undo_from=stack.revision)
-    with pytest.raises(CallError, match="revision 3 is removing service 'worker'"):
-        stage.update(service("worker", 2))
+    stage.update(service("worker", 2))
+    run(stage)
+    assert serving(stage, "worker") == ["2"]
+    roll_back(stage)
+    assert not exists(stage, "worker")
 
 
 @pytest.mark.parametrize("undo", [roll_back, abort])

@@ -498,8 +498,7 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         restored: For a rollback, the service's revision that it restores.
 
     Raises:
-        CallError: A release is removing the service, or the change would discard a part of a deploy
-            that the rest cannot do without.
+        CallError: A deploy is pruning the service, or cannot do without what the change discards.
     """
     stack = tx.get(Stack, new.stack_id or "")
     if stack is None or stack.is_removing:
@@ -518,11 +517,6 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         is_retry = holder is not None and (is_paused or holder.status.failed == new.name)
         if holder is not None and is_retry and new.update != old.update and not restored:
             records.save(tx, _as_resumed(holder, tx.now_ns))
-    elif holder is not None and new.name in holder.status.removed:
-        raise failed_precondition(
-            f"revision {holder.number} is removing service {new.name!r}; to keep and change it, "
-            "run 'skep up' with a stack file that declares it"
-        )
     elif holder is not None and holder.kind is ReleaseKind.DEPLOY:
         new = _join(tx, holder, old, new, is_rollback=bool(restored))
     else:
@@ -538,7 +532,9 @@ def _open_separately(
     stack = records.get_stack(tx, new.stack_id or "")
     change = _read_change(tx, old, new.spec, by_name(stack.spec.services).get(new.name))
     if holder is not None and holder.kind is ReleaseKind.ROLLBACK:
-        change = replace(_follow_rollback(tx.base, change), after=new.spec)
+        kept = None if new.name in holder.status.removed else new.spec
+        change = _follow_rollback(tx.base, replace(change, after=kept))
+        change = replace(change, after=new.spec)
     elif holder is not None:
         change = replace(holder.changes[0], after=new.spec)
         records.discard(tx, holder)
@@ -589,6 +585,11 @@ def _join(
     """Put a service's new spec in the place of the one that an open deploy has for it."""
     name, status = new.name, release.status
     progress = next((change for change in status.services if change.name == name), None)
+    if name in status.removed:
+        raise failed_precondition(
+            f"revision {release.number} is removing service {name!r}; to keep and change it, run "
+            "'skep up' with a stack file that declares it"
+        )
     if progress is None:
         return new  # The deploy has left the service as an orphan.
     is_withdrawn = old.canary is not None and old.canary.phase.keeps_stable and new.canary is None
