@@ -80,6 +80,7 @@ class StorageChecker:
                 case Volume() if isinstance(change.old, Volume):
                     check_ledger(row)
                     self._loss_resolved(change.old, row)
+                    self._adopted(change.old, row)
                 case Config() | Secret():
                     if self._contents.setdefault(row.id, row.spec.data) != row.spec.data:
                         self._fail(
@@ -156,6 +157,14 @@ class StorageChecker:
         placed = {(at.service_name, at.slot) for at in new.ledger.bound}
         for slot in {(lost.service_name, lost.slot) for lost in old.ledger.waiting} - placed:
             self._homes.get(new.name, {}).pop(slot, None)
+
+    def _adopted(self, old: Volume, new: Volume) -> None:
+        """Give a slot without a home the copy that a user has adopted, even before it is placed."""
+        known = {at.node_id for at in old.ledger.usable}
+        homes = self._homes.setdefault(new.name, {})
+        for at in new.ledger.usable:
+            if at.copy.is_adopted and at.node_id not in known:
+                homes.setdefault((at.service_name, at.slot), at.node_id)
 
     def _renamed(self, old: Service, tables: Tables) -> None:
         """Give a renamed service's successors its slots' locations in the volumes they mount."""
