@@ -12,8 +12,9 @@ from skep.domain.base import replace
 from skep.domain.messages.control import AbortServiceRequest, WatchAction
 from skep.domain.messages.session import Assignment
 from skep.domain.principal import Principal
+from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
@@ -26,6 +27,7 @@ from tests.sim.checkers.data import DataChecker, Process
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.releases import ReleaseChecker, version_of
 from tests.sim.checkers.stacks import StackChecker
+from tests.sim.checkers.storage import StorageChecker
 from tests.sim.checkers.traffic import TrafficChecker
 from tests.sim.checkers.updates import UpdateChecker
 from tests.sim.cluster.operator_services import with_release
@@ -303,3 +305,22 @@ def test_task_is_created_in_the_command_that_changes_the_update_order() -> None:
     )
     assert new.id != old.id
     checker.started(second, [first])
+
+
+def test_service_is_placed_next_to_a_copy_that_was_adopted_for_a_waiting_slot() -> None:
+    checker = StorageChecker(pytest.fail)
+    stage = start(checker.applied)
+    deploy(stage, db(1))
+    old = stage.store.tables.named(Volume, "data")
+    assert old is not None
+    (copy,) = old.ledger.copies
+    binding = replace(copy.bindings[0], slot=2)
+    adopted = replace(copy, node_id="n2", bindings=(binding,))
+    adopted = replace(adopted, condition=CopyCondition.PRESENT, is_adopted=True)
+    new = replace(old, ledger=replace(old.ledger, copies=(copy, adopted)))
+    task = replace(stage.task("db.1"), id="t", service_name="reader", node_id="n2")
+    changes = [
+        Change(version=1, action=WatchAction.UPDATE, row=new, old=old),
+        Change(version=1, action=WatchAction.CREATE, row=task, old=None),
+    ]
+    checker.applied(changes, stage.store.tables)
