@@ -32,7 +32,7 @@ from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support import canaries
 from tests.trace.support.events import stage
 from tests.trace.support.members import set_status
-from tests.trace.support.stacks import count_running, run, service
+from tests.trace.support.stacks import count_running, db, run, service
 from tests.trace.support.stage import Behavior, Stage, run_sync, spec
 
 __all__ = ["stage"]
@@ -794,3 +794,16 @@ def test_deadline_of_a_refilled_slot_counts_from_the_exit_of_its_removed_task(st
     run(stage)
     assert status_of(stage).state is UpdateState.COMPLETED
     assert stage.store.tables.get(Task, removed.id) is None
+
+
+def test_scale_down_keeps_the_slot_with_data_that_only_the_new_spec_mounts(stage: Stage) -> None:
+    stage.accepts_new_storage = True
+    stage.create(db(1))
+    run(stage)
+    home = stage.task("db.1").node_id
+    stage.update(db(2, mounts=(), replicas=2, restart=NEVER))
+    run(stage)
+    stage.fail("db.1")
+    stage.update(db(3))
+    run(stage)
+    assert [(t.slot, t.node_id) for t in stage.tasks("db") if is_running(t)] == [(1, home)]

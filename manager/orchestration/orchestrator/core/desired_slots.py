@@ -168,7 +168,9 @@ def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) ->
         return frozenset(slots)
     if any(is_numbered(member.spec) for member in (snapshot, *snapshot.dependents.values())):
         return frozenset(sorted(slots, key=lambda n: (not slots[n].current.volumes, n))[:count])
-    pinned = [number for number, slot in slots.items() if snapshot.is_pinned(slot.current)]
+    # A slot may have data that only the target revision mounts, for example in a rollback.
+    tasks = (t for s in slots.values() for t in (s.current, replace(s.current, revision=s.target)))
+    pinned = {task.slot for task in tasks if snapshot.is_pinned(task)}
     if pinned:
         return frozenset(sorted(slots, key=lambda number: (number not in pinned, number))[:count])
     replicas: dict[NodeId, int] = {}
