@@ -88,6 +88,9 @@ REGRESSIONS = {
     "a dependency that has been rolled back does not unblock its release": (
         "deploy api,web --keep; abort api; deploy_part web --keep"
     ),
+    "a version that was restored by hand does not inherit the failure of its successor": (
+        "deploy db,api; deploy_part db,api crashing; roll_back_service db; update db; roll_back db"
+    ),
     "an update that fixes a rollback is not undone to the version that failed": (
         "deploy db,extra missing; roll_back_to db; update db; roll_back db"
     ),

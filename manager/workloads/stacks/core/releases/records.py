@@ -178,6 +178,8 @@ def forget(tx: Transaction, service: Service, restored: int) -> bool:
         if (change.revision or 0) < restored and not release.is_open:
             # It has replaced the release of the restored revision, which can still be undone.
             rest = replace(rest, changes=(*rest.changes, replace(change, after=service.spec)))
+            if release.status.failed == service.name:
+                rest = with_status(rest, failed="")  # Only the undone version has failed.
         (save if rest.changes else discard)(tx, rest)
     return bool(undone)
 
