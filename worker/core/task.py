@@ -396,7 +396,8 @@ class TaskMachine:
         """Stop the task. The first cause determines its final status.
 
         With `budget_ns`, it and its dependents are killed within that time, without draining or
-        hooks. An unhealthy task that has a second cause no longer waits for its turn.
+        hooks. If an unhealthy task gets a second cause while it waits for its turn, the wait of
+        that cause applies instead.
         """
         is_first = self._stop is None
         if is_first:
@@ -407,10 +408,10 @@ class TaskMachine:
         if budget_ns is not None:
             self.group.lower_budget(at.now, budget_ns)
             self._continue_stop(at)
-        elif is_first:
+        elif is_first or self._unhealthy_at is not None:
+            self._unhealthy_at = None
+            self._calls.due.pop(Call.STOP, None)
             self._start_stopping(at, stop.cause)
-        elif self._unhealthy_at is not None:
-            self._continue_stop(at)
 
     def _start_stopping(self, at: EventTime, cause: StopCause) -> None:
         """Start the wait that a cause allows, if any."""

@@ -10,6 +10,7 @@ from skep.domain.spec.service import HealthCheck
 from skep.explain.conditions import describe_status
 from skep.worker.core.events import Call, CallFailed, ScheduleCall, TaskEffect
 from skep.worker.core.health import kill_delay_s
+from skep.worker.core.stopping import DRAIN_DEADLINE_S
 from skep.worker.engine.protocol import ExistingTask, Started
 from tests.unit.worker.core.drivers import T1, Driver, running_task
 from tests.unit.worker.fakes import assignment
@@ -25,8 +26,8 @@ def assign(task: Driver, now: float, kill_delay_ns: int | None = None) -> list[T
     return task.machine.assign(at(now), replace(current, task=row, staggers_kills=True))
 
 
-def unhealthy_task() -> Driver:
-    task = running_task(health=CHECK)
+def unhealthy_task(*, is_published: bool = False) -> Driver:
+    task = running_task(health=CHECK, is_published=is_published)
     assign(task, 1.0)
     task.due(Call.PROBE, FAILED_AT)
     assert task.record_result("sick", FAILED_AT) == [
@@ -50,6 +51,18 @@ def test_delay_of_the_leader_replaces_the_fallback() -> None:
 def test_stop_request_ends_the_delay() -> None:
     task = unhealthy_task()
     assert task.want(DesiredState.SHUTDOWN, 3.0) == [task.call(Call.STOP)]
+
+
+def test_stop_request_drains_a_task_that_waits_for_its_turn() -> None:
+    task = unhealthy_task(is_published=True)
+    assign(task, 2.5, 2 * SECOND_NS)
+    assert task.want(DesiredState.SHUTDOWN, 3.0) == [
+        ScheduleCall(Call.DRAIN, T1, 3.0 + DRAIN_DEADLINE_S)
+    ]
+    assert assign(task, 3.5, 2 * SECOND_NS) == []
+    assert task.due(Call.STOP, FAILED_AT + 2.0) == []
+    assert task.call(Call.DRAIN) in task.due(Call.DRAIN, 3.0 + DRAIN_DEADLINE_S)
+    assert task.done(Call.DRAIN) == [task.call(Call.STOP)]
 
 
 def test_restarted_agent_kills_the_task() -> None:
