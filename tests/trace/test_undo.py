@@ -791,6 +791,32 @@ def test_update_of_a_service_that_a_rollback_was_removing_is_undone_by_removing_
     assert not exists(stage, "worker")
 
 
+def test_service_that_a_rollback_is_renaming_cannot_be_updated(stage: Stage) -> None:
+    deploy(stage, db(1))
+    deploy(stage, db(2, "pg"), prune=True)
+    stack = stage.stack()
+    stage.deploy(stack.spec, prune=True, rollback=True, undo_from=stack.revision)
+    run(stage, 10, stalled=("db",))
+    with pytest.raises(CallError, match="revision 3 is removing service 'pg'"):
+        stage.update(db(3, "pg"))
+    deploy(stage, db(3, "pg"), prune=True)
+    assert serving(stage, "pg") == ["3"]
+    assert not exists(stage, "db")
+
+
+def test_deploy_is_not_paused_once_all_of_its_services_have_changed_again(stage: Stage) -> None:
+    deploy(stage, db(1))
+    deploy(stage, db(CRASHING))
+    stage.roll_back("db")
+    run(stage)
+    stage.update(db(4))
+    run(stage)
+    assert stack_update(stage).state is UpdateState.COMPLETED
+    roll_back(stage)
+    assert serving(stage, "db") == ["1"]
+    assert not stack_update(stage).state.is_paused
+
+
 @pytest.mark.parametrize("undo", [roll_back, abort])
 @pytest.mark.parametrize(("names", "count"), [("ba", 3), ("b", 20)])
 def test_unfinished_renames_are_neither_released_nor_retained(
