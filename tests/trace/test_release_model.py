@@ -32,6 +32,9 @@ MODEL_CORRECTIONS = (
     9003029,
     10001527,
     10002531,
+    12004994,
+    13000630,
+    13001219,
 )
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".

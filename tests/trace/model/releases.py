@@ -122,7 +122,8 @@ class Model:
                 for name, version in versions.items()
                 if {self.get_requested(name), self.services[name].target} != {version}
             }
-            is_useful = changes or any(r.is_paused and r in self._open for r in undone)
+            # The stack file still lists a version that a user has withdrawn.
+            is_useful = changes or any(r.is_withdrawn and r in self._open for r in undone)
             earlier = (r for r in self._history if r not in undone)
             failed = {(r.failed, r.after[r.failed]) for r in earlier if r.failed in r.after}
             if (
@@ -186,7 +187,7 @@ class Model:
             if version != self.get_requested(name) or self._is_retry(name)
         }
         # A retry changes nothing that could be undone, unless it replaces a deploy or an update.
-        is_retry = bool(changed) and all(versions[n] == self.get_requested(n) for n in changed)
+        is_retry = all(versions[name] == self.get_requested(name) for name in changed)
         is_retry &= is_repeated or new.kind == "rollback"
         new.before = {n: self.services[n].restored or self.services[n].released for n in changed}
         new.after = {name: versions[name] for name in changed}
@@ -214,7 +215,7 @@ class Model:
                 for name in shared:
                     self._commit_separately(old, name)
         self._open.append(new)
-        if not (is_undo or is_retry) and (new.after or new.kind != "rollback"):
+        if not (is_undo or is_retry):
             self._history.append(new)
         for name in new.after.keys() & versions.keys():
             version = new.after[name] = versions[name]
@@ -259,6 +260,7 @@ class Model:
             release.is_paused = True
             return
         if is_partial:
+            release.after[STORAGE] = self.data
             self._commit_separately(release, STORAGE)
         for name, version in release.before.items():
             self.services[name].restored = version if version == self.services[name].target else 0
