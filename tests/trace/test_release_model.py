@@ -35,10 +35,15 @@ MODEL_CORRECTIONS = (
     12004994,
     13000630,
     13001219,
+    14003698,
 )
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {
+    "a rollback skips a retried deploy that has been undone by hand": (
+        "update db; deploy db,web crashing --keep; roll_back_service db; deploy_again db; "
+        "roll_back_service db; roll_back db"
+    ),
     "a rollback does not complete while the abandoned version serves": (
         "deploy api; promote api; delete_images api; roll_back api; deploy api missing; deploy web"
     ),

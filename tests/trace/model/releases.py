@@ -260,7 +260,8 @@ class Model:
             release.is_paused = True
             return
         if is_partial:
-            release.after[STORAGE] = self.data
+            if (STORAGE, self.data) in self.crashing:
+                release.after[STORAGE] = self.data
             self._commit_separately(release, STORAGE)
         for name, version in release.before.items():
             self.services[name].restored = version if version == self.services[name].target else 0

@@ -175,7 +175,8 @@ def forget(tx: Transaction, service: Service, restored: int) -> bool:
     for release in undone:
         rest = without(release, (service.name,))
         [change] = (change for change in release.changes if change.name == service.name)
-        if (change.revision or 0) < restored and not release.is_open:
+        is_older = (change.revision or 0) < restored and change.before != service.spec
+        if is_older and not release.is_open:
             # It has replaced the release of the restored revision, which can still be undone.
             rest = replace(rest, changes=(*rest.changes, replace(change, after=service.spec)))
             if release.status.failed == service.name:
