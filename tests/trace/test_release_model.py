@@ -36,6 +36,8 @@ MODEL_CORRECTIONS = (
     13000630,
     13001219,
     14003698,
+    15002083,
+    15004071,
 )
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".

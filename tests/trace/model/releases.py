@@ -72,6 +72,8 @@ class Model:
         self._withdrawn_by: dict[float, set[tuple[str, int]]] = {1: set()}
         """Those versions when each request created a revision, unless its release applied them."""
         self._promoted = {1}
+        self._chosen: set[tuple[str, int]] = set()
+        """The versions that `--to` has committed in an undo, even if they had failed."""
         self._dependencies = dependencies
         self._open: list[Release] = []
         self._history: list[Release] = []
@@ -128,7 +130,7 @@ class Model:
             failed = {(r.failed, r.after[r.failed]) for r in earlier if r.failed in r.after}
             if (
                 is_useful
-                and changes.isdisjoint(self.crashing)
+                and changes.isdisjoint(self.crashing - self._chosen)
                 and failed.isdisjoint(versions.items())
             ):
                 self._undo(undone, versions)
@@ -151,7 +153,9 @@ class Model:
     def roll_back_to(self, number: float, versions: Versions) -> None:
         """Restore the revision that request `number` has created."""
         later = [release for release in self._history if release.number > number]
-        self._undo([] if number in self._abandoned else later, versions)
+        undone = [] if number in self._abandoned else later
+        self._chosen.update(versions.items() if undone else ())
+        self._undo(undone, versions)
 
     def roll_back_service(self, name: str) -> None:
         """Undo the last change of one service, which may be a rollback."""
@@ -197,6 +201,8 @@ class Model:
                 self._is_finished(old, name) for name in shared
             )
             if is_replaced and old.kind != "rollback":
+                if is_retry and not is_undo and old.kind == "deploy":
+                    new.number = old.number
                 is_retry &= old not in self._history
                 self._discard(old)
                 new.before |= old.before
