@@ -797,11 +797,26 @@ def test_service_that_a_rollback_is_renaming_cannot_be_updated(stage: Stage) -> 
     stack = stage.stack()
     stage.deploy(stack.spec, prune=True, rollback=True, undo_from=stack.revision)
     run(stage, 10, stalled=("db",))
-    with pytest.raises(CallError, match="revision 3 is removing service 'pg'"):
-        stage.update(db(3, "pg"))
+    for name in ("pg", "db"):
+        with pytest.raises(CallError, match=f"'{name}' is part of an unfinished handover"):
+            stage.update(db(3, name))
     deploy(stage, db(3, "pg"), prune=True)
     assert serving(stage, "pg") == ["3"]
     assert not exists(stage, "db")
+
+
+def test_fix_of_a_paused_rollback_keeps_its_pending_restart(stage: Stage) -> None:
+    restarts = (after("web", "db", Condition.HEALTHY, is_restarted=True),)
+    for version in (1, 2):
+        deploy(stage, db(version), web(1), dependencies=restarts)
+    stack = stage.stack()
+    stage.deploy(stack.spec, rollback=True, keep_on_failure=True, undo_from=stack.revision)
+    run(stage, 700, stalled=("db",))
+    assert stack_update(stage).state.is_paused
+    before = {task.id for task in stage.tasks("web")}
+    stage.update(db(1, labels=LABEL))
+    run(stage, 60)
+    assert {task.id for task in stage.tasks("web") if task.is_wanted} - before
 
 
 def test_deploy_is_not_paused_once_all_of_its_services_have_changed_again(stage: Stage) -> None:

@@ -354,7 +354,8 @@ def _detach(
             records.commit_separately(tx, records.as_unreleased(release, deleted), names)
             if release.changes and not rest.changes:
                 rest = replace(rest, predecessor=0)
-            is_spent = not rest.changes and rest.status.state is UpdateState.PAUSED
+            is_paused = rest.kind is ReleaseKind.DEPLOY and rest.status.state.is_paused
+            is_spent = is_paused and not rest.changes
             if is_spent or (release.watch is not None and release.status.failed in names):
                 rest = records.as_committed(rest, tx.now_ns)
             records.save(tx, rest)
@@ -499,7 +500,8 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         restored: For a rollback, the service's revision that it restores.
 
     Raises:
-        CallError: A release is removing the service, or cannot do without what the change discards.
+        CallError: A deploy is pruning the service, or cannot do without what the change discards,
+            or a rollback is handing the service over.
     """
     stack = tx.get(Stack, new.stack_id or "")
     if stack is None or stack.is_removing:
@@ -518,25 +520,12 @@ def open_update(tx: Transaction, old: Service | None, new: Service, restored: in
         is_retry = holder is not None and (is_paused or holder.status.failed == new.name)
         if holder is not None and is_retry and new.update != old.update and not restored:
             records.save(tx, _as_resumed(holder, tx.now_ns))
-    elif holder is not None and _is_removal_final(tx, holder, new.name):
-        raise failed_precondition(
-            f"revision {holder.number} is removing service {new.name!r}; to keep and change it, "
-            "run 'skep up' with a stack file that declares it"
-        )
     elif holder is not None and holder.kind is ReleaseKind.DEPLOY:
         new = _join(tx, holder, old, new, is_rollback=bool(restored))
     else:
         _open_separately(tx, holder, old, new, restored)
     _restart_dependents(tx, stack, old)
     return new
-
-
-def _is_removal_final(view: View, release: Release, name: str) -> bool:
-    """Return whether a release would remove a service even after a single update of it."""
-    is_deploy = release.kind is ReleaseKind.DEPLOY
-    return name in release.status.removed and (
-        is_deploy or name in _list_handing_over(view, release)
-    )
 
 
 def _open_separately(
@@ -546,6 +535,11 @@ def _open_separately(
     stack = records.get_stack(tx, new.stack_id or "")
     change = _read_change(tx, old, new.spec, by_name(stack.spec.services).get(new.name))
     if holder is not None and holder.kind is ReleaseKind.ROLLBACK:
+        if new.name in _list_handing_over(tx.base, holder):
+            raise failed_precondition(
+                f"service {new.name!r} is part of an unfinished handover in revision "
+                f"{holder.number}; to change it, edit the stack file and run 'skep up --prune'"
+            )
         kept = None if new.name in holder.status.removed else new.spec
         change = _follow_rollback(tx.base, replace(change, after=kept))
         change = replace(change, after=new.spec)
@@ -599,6 +593,11 @@ def _join(
     """Put a service's new spec in the place of the one that an open deploy has for it."""
     name, status = new.name, release.status
     progress = next((change for change in status.services if change.name == name), None)
+    if name in status.removed:
+        raise failed_precondition(
+            f"revision {release.number} is removing service {name!r}; to keep and change it, run "
+            "'skep up --prune' with a stack file that declares it"
+        )
     if progress is None:
         return new  # The deploy has left the service as an orphan.
     is_withdrawn = old.canary is not None and old.canary.phase.keeps_stable and new.canary is None
