@@ -18,7 +18,7 @@ from skep.domain.rows.objects import Task, Volume
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import DOCKER, NetworkSpec, NetworkUse
+from skep.domain.spec.service import DOCKER, FailureAction, NetworkSpec, NetworkUse, UpdatePolicy
 from skep.manager.api.control.core.canary import abort_service
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
@@ -270,6 +270,25 @@ def test_update_completes_without_a_slot_whose_card_was_unplugged() -> None:
     stage.set_availability(first, Availability.PAUSE)
     run(stage)
     assert status_of(stage).state is UpdateState.COMPLETED
+
+
+def test_scale_down_fails_an_update_before_it_removes_a_failed_slot() -> None:
+    stage = start(UpdateChecker(pytest.fail).applied)
+    policy = UpdatePolicy(parallelism=0, max_failure_ratio=0.5, failure_action=FailureAction.PAUSE)
+    web = partial(service, "web", replicas=4, update=policy)
+    deploy(stage, web(1))
+    stage.deploy(shop(web(CRASHING)))
+    for _ in range(2):
+        stage.settle()
+        for task in stage.tasks("web"):
+            if task.is_wanted and task.revision == 2 and task.slot in (1, 3):
+                stage.report(task, TaskState.FAILED, "crashed")
+    stage.settle()
+    assert status_of(stage).failed_slots == (1, 3)
+    stacks.scale(stage, 1, "web")
+    stage.settle()
+    assert (status_of(stage).state, len(status_of(stage).failed_slots)) == (UpdateState.PAUSED, 1)
+    assert len({task.slot for task in stage.tasks("web") if task.is_wanted}) == 1
 
 
 def test_scale_down_makes_an_update_stop_first_after_a_change_that_replaces_no_task() -> None:

@@ -312,7 +312,11 @@ class UpdateChecker:
         self, new: Service, before: UpdateStatus, after: UpdateStatus, tables: Tables, context: str
     ) -> None:
         """Check that a failed slot stays failed until it is removed."""
-        for slot in set(before.failed_slots) - set(after.failed_slots):
+        dropped = set(before.failed_slots) - set(after.failed_slots)
+        surplus = len(self._slots(new)) - self._count_remaining(new, tables)
+        if after.state is UpdateState.PAUSED is not before.state and len(dropped) <= surplus:
+            return  # A pass that fails an update leaves the scale-down to the next one.
+        for slot in dropped:
             remaining = [
                 task
                 for task in tables.tasks_of_service(new.id)
