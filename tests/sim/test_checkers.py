@@ -15,6 +15,7 @@ from skep.domain.principal import Principal
 from skep.domain.rows.ledger import CopyCondition
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
@@ -37,7 +38,7 @@ from tests.support.cdi import gpus, inventory_of, nvidia
 from tests.trace.support import rebalancing, stacks
 from tests.trace.support.canaries import MANUAL
 from tests.trace.support.events import status_of
-from tests.trace.support.groups import app, vpn
+from tests.trace.support.groups import app, live, vpn
 from tests.trace.support.members import set_status
 from tests.trace.support.rebalancing import stage
 from tests.trace.support.stacks import CRASHING, after, db, deploy, job, run, service, shop
@@ -270,6 +271,20 @@ def test_update_completes_without_a_slot_whose_card_was_unplugged() -> None:
     stage.set_availability(first, Availability.PAUSE)
     run(stage)
     assert status_of(stage).state is UpdateState.COMPLETED
+
+
+def test_update_completes_between_the_reports_of_a_dependent_and_its_crashed_owner() -> None:
+    stage = start(UpdateChecker(pytest.fail).applied)
+    deploy(stage, vpn(replicas=2), app(replicas=2))
+    stage.deploy(shop(vpn(replicas=2), app(2, replicas=2)))
+    stage.settle()
+    while any(task.revision == 1 and not task.is_terminal for task in stage.tasks("app")):
+        stage.work(stacks.workers(stage))
+        stage.advance(1)
+    (starting,) = (task for task in live(stage, "app") if task.healthy_at_ns is None)
+    set_status(stage, starting, state=TaskState.SHUTDOWN, reason=TaskReason.OWNER_STOPPED)
+    stage.advance(10)
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
 
 
 def test_scale_down_fails_an_update_before_it_removes_a_failed_slot() -> None:
