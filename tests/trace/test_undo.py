@@ -819,6 +819,20 @@ def test_fix_of_a_paused_rollback_keeps_its_pending_restart(stage: Stage) -> Non
     assert {task.id for task in stage.tasks("web") if task.is_wanted} - before
 
 
+def test_rollback_is_not_paused_once_its_only_service_was_replaced_by_hand(stage: Stage) -> None:
+    deploy(stage, web(1), service("worker"))
+    deploy(stage, web(1), prune=True)
+    stack = stage.stack()
+    stage.deploy(stack.spec, rollback=True, keep_on_failure=True, undo_from=stack.revision)
+    run(stage, 400, stalled=("worker",))
+    assert stack_update(stage).state.is_paused
+    stage.remove("worker")
+    run(stage)
+    stage.create(service("worker", 3), "shop")
+    run(stage)
+    assert stack_update(stage).state is UpdateState.COMPLETED
+
+
 def test_deploy_is_not_paused_once_all_of_its_services_have_changed_again(stage: Stage) -> None:
     deploy(stage, db(1))
     deploy(stage, db(CRASHING))

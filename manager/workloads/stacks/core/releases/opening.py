@@ -354,8 +354,8 @@ def _detach(
             records.commit_separately(tx, records.as_unreleased(release, deleted), names)
             if release.changes and not rest.changes:
                 rest = replace(rest, predecessor=0)
-            is_paused = rest.kind is ReleaseKind.DEPLOY and rest.status.state.is_paused
-            is_spent = is_paused and not rest.changes
+            has_restarts = rest.kind is not ReleaseKind.DEPLOY and rest.status.services
+            is_spent = rest.status.state.is_paused and not (rest.changes or has_restarts)
             if is_spent or (release.watch is not None and release.status.failed in names):
                 rest = records.as_committed(rest, tx.now_ns)
             records.save(tx, rest)
