@@ -114,6 +114,8 @@ class UpdateChecker:
     """The services of the releases that the current command advances on a user's behalf."""
     _floors: dict[ServiceId, _Floor] = field(default_factory=dict)
     _unaffected_slots: dict[ServiceId, frozenset[int]] = field(default_factory=dict)
+    _unmarked: dict[ServiceId, tuple[UpdateStatus, set[int]]] = field(default_factory=dict)
+    """Paused updates, with the failed slots that they have left to a scale-down."""
     _decided_at: dict[tuple[str, bool], int] = field(default_factory=dict)
     _members: set[ServiceId] = field(default_factory=set)
     """The services that have been in a group. `InstanceChecker` checks their availability."""
@@ -161,6 +163,8 @@ class UpdateChecker:
                 touched[row.id] = None
                 self._service(row, tables)
             self._mirror(row, is_gone=change.action is WatchAction.REMOVE)
+        for service_id in [*self._unmarked]:
+            self._check_unmarked(service_id, tables)
         if self.is_calm:
             for service_id in (id_ for id_ in touched if id_ not in self._members):
                 self._check_floor(service_id)
@@ -316,7 +320,9 @@ class UpdateChecker:
         dropped = set(before.failed_slots) - set(after.failed_slots)
         surplus = len(self._slots(new)) - self._count_remaining(new, tables)
         if after.state is UpdateState.PAUSED is not before.state and len(dropped) <= surplus:
-            return  # A pass that fails an update leaves the scale-down to the next one.
+            # A pass that fails an update leaves the scale-down to the next one.
+            self._unmarked[new.id] = (after, dropped)
+            return
         for slot in dropped:
             remaining = [
                 task
@@ -327,6 +333,17 @@ class UpdateChecker:
                 continue  # The slot has left the update, while the budget defers its removal.
             if any(task.created_at_ns < new.updated_at_ns for task in remaining):
                 self.fail(f"{context}: slot {slot} is no longer marked as failed")
+
+    def _check_unmarked(self, service_id: ServiceId, tables: Tables) -> None:
+        """Check that a scale-down removes the slots that a paused update has stopped counting."""
+        service, (status, unmarked) = self._services.get(service_id), self._unmarked[service_id]
+        if service is not None and service.update == status:
+            slots = self._slots(service)
+            if len(slots) > self._count_remaining(service, tables):
+                return
+            if kept := unmarked.intersection(slots):
+                self.fail(f"{service.name}: slots {sorted(kept)} are no longer marked as failed")
+        del self._unmarked[service_id]
 
     def _must_leave(self, service: Service, task: Task) -> bool:
         """Return whether a global service's task is on a node that is drained or excluded."""
