@@ -53,6 +53,7 @@ from tests.trace.support.groups import (
 )
 from tests.trace.support.members import set_status
 from tests.trace.support.stacks import (
+    CRASHING,
     DATA,
     START_FIRST,
     crash,
@@ -339,6 +340,26 @@ def test_failed_release_pauses_if_its_rollback_would_split_a_group(stage: Stage)
     assert status.state is UpdateState.PAUSED
     assert re.search(SPLIT, reveal(status.message))
     assert moves.nodes(stage, "vpn", "app") == {"n1", "n2"}
+
+
+def test_new_slot_of_a_service_that_failed_to_leave_its_group_is_never_unbound(
+    stage: Stage,
+) -> None:
+    options: dict[str, Any] = {
+        "mode": ServiceMode.GLOBAL,
+        "update": replace(STOP_FIRST, failure_action=FailureAction.PAUSE),
+    }
+    stage.set_availability("n2", Availability.DRAIN)
+    deploy(stage, vpn(**options), app(**options))
+    deploy(stage, vpn(**options), app(labels=(("team", "blue"),), **options))
+    deploy(stage, vpn(**options), vpn(CRASHING, "app", **options))
+    assert status_of(stage, "app").state is UpdateState.PAUSED
+    stage.set_availability("n1", Availability.DRAIN)
+    run(stage)
+    stage.register("n3")
+    stage.settle()
+    (task,) = live(stage, "app")
+    assert (task.revision, task.owner_task_ids) == (stage.service("app").task_revision, ())
 
 
 @pytest.mark.parametrize("way", ["deploy", "rollback", "failure"])

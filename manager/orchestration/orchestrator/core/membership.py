@@ -196,8 +196,7 @@ def read_membership(view: View, service: Service, tasks: Iterable[Task]) -> Memb
     group = group_of(view, service)
     is_member = group is not None or bool(owner_of(service.spec))
     if not is_member and service.update is not None and service.update.state.is_paused:
-        # A paused update gives new slots the previous revision.
-        base = spec_of(view, service.id, service.update.base_revision)
-        is_member = base is not None and bool(owner_of(base))
+        # A paused update gives new slots an earlier revision.
+        is_member = any(owner_of(row.spec) for row in view.revisions_of(service.id))
     is_member = is_member or any(task.owner_task_ids for task in tasks)
     return Membership(view, service, group) if is_member else None
