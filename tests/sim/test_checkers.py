@@ -27,6 +27,7 @@ from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.checkers.data import DataChecker, Process
 from tests.sim.checkers.instances import InstanceChecker
 from tests.sim.checkers.releases import ReleaseChecker, version_of
+from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.checkers.stacks import StackChecker
 from tests.sim.checkers.storage import StorageChecker
 from tests.sim.checkers.traffic import TrafficChecker
@@ -285,6 +286,18 @@ def test_update_completes_between_the_reports_of_a_dependent_and_its_crashed_own
     set_status(stage, starting, state=TaskState.SHUTDOWN, reason=TaskReason.OWNER_STOPPED)
     stage.advance(10)
     assert status_of(stage, "app").state is UpdateState.COMPLETED
+
+
+def test_rollback_recreates_a_pruned_service_with_the_count_that_a_user_has_set() -> None:
+    checker = StackRollbackChecker(pytest.fail)
+    stage = start(checker.applied)
+    deploy(stage, service("web"), service("worker", replicas=5))
+    stacks.scale(stage, 2, "worker")
+    stage.deploy(shop(service("web", 2)), prune=True)
+    stage.remove("worker")
+    run(stage, 400, stalled=["web"])
+    assert [spec for _, spec in checker.recreated] == [stage.service("worker").spec]
+    assert stage.service("worker").spec.replicas == 2
 
 
 def test_scale_down_fails_an_update_before_it_removes_a_failed_slot() -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from skep.domain.base import replace
 from skep.domain.releases import step_parent
 from skep.domain.revisions import by_name, is_same_definition
 from skep.domain.rows.objects import Revision, Service
@@ -56,6 +57,8 @@ class StackRollbackChecker:
         """The stack before each revision that has interrupted no other."""
         self._first_revisions: dict[str, int] = {}
         """The revision with which each existing service was created, by name."""
+        self._removed_counts: dict[str, int] = {}
+        """The replica count that each removed service had last, by name."""
         self._existing: dict[tuple[str, int], set[str]] = {}
         """The services that existed with each base. A stack still lists those that users remove."""
 
@@ -84,7 +87,12 @@ class StackRollbackChecker:
             if isinstance(row, Service) and (stack := tables.get(Stack, row.stack_id or "")):
                 latest = next(reversed(self.list_rollbacks(stack.name)), None)
                 if latest is not None and row.name in latest.missing:
-                    self.recreated.append((latest.revision, latest.specs[row.name]))
+                    # The stack's spec does not have the count that a user has set since.
+                    spec = latest.specs[row.name]
+                    count = self._removed_counts.get(row.name, spec.replicas)
+                    if row.spec.replicas == count:
+                        spec = replace(spec, replicas=count)
+                    self.recreated.append((latest.revision, spec))
 
     def list_rollbacks(self, stack_name: str) -> list[StackRollback]:
         """Return a stack's automatic rollbacks, oldest first."""
@@ -106,6 +114,7 @@ class StackRollbackChecker:
             case _, Service() as service:
                 if service.is_removing:
                     self._first_revisions.pop(service.name, None)
+                    self._removed_counts[service.name] = service.spec.replicas
                 else:
                     self._first_revisions.setdefault(service.name, service.revision)
                 if service.update is None or not service.update.state.is_on_trial:
