@@ -13,8 +13,8 @@ MAX_DELAY_S = 30.0
 
 _MUST_SUCCEED = frozenset({Call.STOP, Call.REMOVE})
 TERMINATING_CALLS = _MUST_SUCCEED | {Call.DRAIN, Call.PRE_STOP}
-"""Calls that terminate a task. Each cancels all other calls except WAIT and LEADER_PROBE; canceled
-calls deliver no result.
+"""Calls that terminate a task. Each cancels all other calls except WAIT and LEADER_PROBE. A
+canceled call delivers a result only if it had already finished.
 """
 CHECK_CALLS = frozenset({Call.PROBE, Call.READY_PROBE, Call.LEADER_PROBE, Call.STOP_PROBE})
 _CANCELLED = frozenset(Call) - _MUST_SUCCEED - {Call.WAIT, Call.LEADER_PROBE}

@@ -201,6 +201,8 @@ class TaskMachine:
     def step(self, at: EventTime, event: TaskEvent) -> list[TaskEffect]:
         """Handle one event."""
         match event:
+            case CallSucceeded(_, call) | CallFailed(_, call) if self._has_timed_out(call):
+                pass
             # If a task's connections cannot be checked, stop it without draining.
             case CallFailed(_, Call.DRAIN as call):
                 self._succeeded(at, call)
@@ -451,6 +453,10 @@ class TaskMachine:
         if self._calls.start(Call.STOP) or policy != self._signaled_policy:
             self._signaled_policy = policy
             self._effects.append(StartCall(Call.STOP, assignment))
+
+    def _has_timed_out(self, call: Call) -> bool:
+        """Return whether the stop has moved on from a call whose result was already queued."""
+        return call in _TIMEOUTS_S and call not in self._calls.busy
 
     def _is_unneeded(self) -> bool:
         is_reported = self.is_dropped or self._is_acknowledged
@@ -872,6 +878,9 @@ class TaskMachine:
         history = self.history
         assert not (self.is_finished and self._calls.busy - {Call.STOP, Call.REMOVE}), history
         assert not (self.is_forgotten and self._calls.busy), history
+        # These calls would cancel the signal, and the task would never finish.
+        pending = self._calls.busy | self._calls.due.keys()
+        assert Call.STOP not in self._calls.busy or not pending & _TIMEOUTS_S.keys(), history
         # A call must be pending unless the task is finished or waiting for the managers (READY).
         is_waiting = self.is_finished or self.status.state is TaskState.READY
         assert is_waiting or self.group.awaits_dependents or self._calls.are_pending, history

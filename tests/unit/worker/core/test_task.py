@@ -409,6 +409,18 @@ def test_idle_routed_task_waits_for_the_routers_until_its_timeout(*, is_confirme
         assert task.due(Call.STOP, timeout_at) == [task.call(Call.STOP)]
 
 
+def test_drain_that_ends_as_it_times_out_does_not_cancel_the_stop() -> None:
+    task = running_task(is_published=True)
+    assigned = task.machine.assignment
+    spec = replace(assigned.spec, routes=(HttpRoute(host="example.org", port=80),))
+    task.machine.assignment = replace(assigned, spec=spec)
+    task.want(DesiredState.SHUTDOWN, 0.0)
+    task.due(Call.DRAIN, DRAIN_DEADLINE_S)
+    timeout_at = DRAIN_DEADLINE_S + 10.0
+    assert task.due(Call.STOP, timeout_at) == [task.call(Call.STOP)]
+    assert task.done(Call.DRAIN, timeout_at) == []
+
+
 @pytest.mark.parametrize(("becomes_idle", "reported"), [(True, 0), (False, 2)])
 def test_final_status_has_the_connections_that_stayed_busy(
     *, becomes_idle: bool, reported: int
