@@ -116,6 +116,15 @@ def change(
     return changed
 
 
+def retry(tx: Transaction, service: Service) -> Service:
+    """Resume a service's update if it is paused, and return the service.
+
+    A deploy calls this after `change`, because it would otherwise fail for the earlier pause.
+    """
+    is_paused = service.update is not None and service.update.state.is_paused
+    return change(tx, service, service.spec) if is_paused else service
+
+
 def _as_scaled_by_user(service: Service, now_ns: int) -> Service:
     status = service.update
     if status is not None and not status.state.is_on_trial:
