@@ -201,8 +201,6 @@ class TaskMachine:
     def step(self, at: EventTime, event: TaskEvent) -> list[TaskEffect]:
         """Handle one event."""
         match event:
-            case CallSucceeded(_, call) | CallFailed(_, call) if self._has_timed_out(call):
-                pass
             # If a task's connections cannot be checked, stop it without draining.
             case CallFailed(_, Call.DRAIN as call):
                 self._succeeded(at, call)
@@ -454,15 +452,13 @@ class TaskMachine:
             self._signaled_policy = policy
             self._effects.append(StartCall(Call.STOP, assignment))
 
-    def _has_timed_out(self, call: Call) -> bool:
-        """Return whether the stop has moved on from a call whose result was already queued."""
-        return call in _TIMEOUTS_S and call not in self._calls.busy
-
     def _is_unneeded(self) -> bool:
         is_reported = self.is_dropped or self._is_acknowledged
         return self.is_finished and is_reported and self.desired is DesiredState.REMOVE
 
     def _succeeded(self, at: EventTime, call: Call, result: object = None) -> None:
+        if call in _TIMEOUTS_S and call not in self._calls.busy:
+            return  # The stop has moved on while this result was queued.
         self._calls.record_success(call)
         if isinstance(result, PortState):
             self._ports_changed(at, result)

@@ -163,8 +163,7 @@ class UpdateChecker:
                 touched[row.id] = None
                 self._service(row, tables)
             self._mirror(row, is_gone=change.action is WatchAction.REMOVE)
-        for service_id in [*self._unmarked]:
-            self._check_unmarked(service_id, tables)
+        self._check_unmarked(tables)
         if self.is_calm:
             for service_id in (id_ for id_ in touched if id_ not in self._members):
                 self._check_floor(service_id)
@@ -334,16 +333,17 @@ class UpdateChecker:
             if any(task.created_at_ns < new.updated_at_ns for task in remaining):
                 self.fail(f"{context}: slot {slot} is no longer marked as failed")
 
-    def _check_unmarked(self, service_id: ServiceId, tables: Tables) -> None:
+    def _check_unmarked(self, tables: Tables) -> None:
         """Check that a scale-down removes the slots that a paused update has stopped counting."""
-        service, (status, unmarked) = self._services.get(service_id), self._unmarked[service_id]
-        if service is not None and service.update == status:
-            slots = self._slots(service)
-            if len(slots) > self._count_remaining(service, tables):
-                return
-            if kept := unmarked.intersection(slots):
-                self.fail(f"{service.name}: slots {sorted(kept)} are no longer marked as failed")
-        del self._unmarked[service_id]
+        for service_id, (status, unmarked) in [*self._unmarked.items()]:
+            service = self._services.get(service_id)
+            if service is not None and service.update == status:
+                slots = self._slots(service)
+                if len(slots) > self._count_remaining(service, tables):
+                    continue
+                if kept := sorted(unmarked.intersection(slots)):
+                    self.fail(f"{service.name}: slots {kept} are no longer marked as failed")
+            del self._unmarked[service_id]
 
     def _must_leave(self, service: Service, task: Task) -> bool:
         """Return whether a global service's task is on a node that is drained or excluded."""
