@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -9,7 +10,7 @@ from functools import partial
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.control import AbortServiceRequest, WatchAction
+from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest, WatchAction
 from skep.domain.messages.session import Assignment
 from skep.domain.principal import Principal
 from skep.domain.rows.ledger import CopyCondition
@@ -20,7 +21,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DOCKER, FailureAction, NetworkSpec, NetworkUse, UpdatePolicy
-from skep.manager.api.control.core.canary import abort_service
+from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from tests.sim.checkers.cluster import ClusterChecker
@@ -37,7 +38,7 @@ from tests.sim.cluster.volumes import Directory, Mounted
 from tests.sim.environment.world import SeedFailed, World, simulate
 from tests.support.cdi import gpus, inventory_of, nvidia
 from tests.trace.support import rebalancing, stacks
-from tests.trace.support.canaries import MANUAL
+from tests.trace.support.canaries import BLUE_GREEN, MANUAL
 from tests.trace.support.events import status_of
 from tests.trace.support.groups import app, live, vpn
 from tests.trace.support.members import set_status
@@ -200,6 +201,37 @@ def test_node_changes_twice_in_the_command_that_places_a_task(is_placed_first: b
 
     with nullcontext() if is_placed_first else pytest.raises(SeedFailed, match="not schedulable"):
         simulate("placement", check, 0)
+
+
+def test_blue_green_release_is_undone_while_its_old_task_is_moving(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The stage counts a slot's tasks after every command, and not only when it gets a new one.
+    monkeypatch.setattr("tests.trace.support.stage.check", lambda *_: None)
+
+    async def check(world: World) -> None:
+        checker, commands = ClusterChecker(world), itertools.count(1)
+
+        def apply(changes: Sequence[Change], tables: Tables) -> None:
+            index = next(commands)
+            checker.applying("m1", index, b"")
+            checker.applied("m1", index, changes, tables)
+
+        stage = start(apply)
+        deploy(stage, service("web"))
+        deploy(stage, service("web", 2, canary=BLUE_GREEN))
+        call(stage, promote_service, PromoteServiceRequest(request_id="r", ref="web"))
+        stage.register("n2")
+        stage.set_availability("n1", Availability.DRAIN)
+        stage.settle()
+        successor = next(t for t in stage.tasks("web") if (t.revision, t.node_id) == (1, "n2"))
+        stack = stage.stack()
+        stage.deploy(stack.spec, rollback=True, undo_from=stack.revision)
+        stage.report(successor, TaskState.PREPARING)
+        run(stage)
+        assert [(task.revision, task.node_id) for task in live(stage, "web")] == [(1, "n2")]
+
+    simulate("rollback", check, 0)
 
 
 def test_task_exits_while_rebalancing_tries_its_replacement(stage: Stage) -> None:

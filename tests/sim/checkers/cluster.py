@@ -239,7 +239,9 @@ class ClusterChecker:
             self._placed[new.id] = new.node_id
             self._check_placement(new, tables, context)
         self._check_address(new, tables, context)
-        self._check_slot(new, tables)
+        if old is None:
+            # The end of a canary also adds tasks to a slot, until the next pass stops them.
+            self._check_slot(new, tables)
 
     def _check_address(self, new: Task, tables: Tables, context: str) -> None:
         holder = tables.get(Task, self._addresses.get(new.address, ""))
