@@ -272,7 +272,7 @@ class Operator:
         try:
             service = await self._call_until_definite(caller, "UpdateService", request, Service)
         except (Conflict, FailedPrecondition) as error:
-            if not isinstance(error, Conflict) and not _protects_writer(error):
+            if not _may_reject_update(error):
                 raise
             await self._unchanged(caller, spec.name)
         else:
@@ -313,7 +313,7 @@ class Operator:
         """Check that a rollback to an existing revision failed only because of a concurrent
         change.
         """
-        if not isinstance(error, Conflict) and not _protects_writer(error):
+        if not _may_reject_update(error):
             self._world.problem(f"violation: cannot roll back {name} to {number}: {error}")
 
     async def _settle(self, caller: Caller, name: str) -> bool:
@@ -539,3 +539,9 @@ def _unless_second_writer(*specs: ServiceSpec) -> Generator[None]:
 def _protects_writer(error: ClientError) -> bool:
     """Return whether a change was rejected because it would have added a second writer."""
     return "single-writer storage" in str(error)
+
+
+def _may_reject_update(error: ClientError) -> bool:
+    """Return whether an error is an expected response to a valid change of one service."""
+    is_handing_over = "is part of an unfinished handover" in str(error)
+    return isinstance(error, Conflict) or is_handing_over or _protects_writer(error)

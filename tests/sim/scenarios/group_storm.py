@@ -169,12 +169,22 @@ class GroupOperator:
                     await self._activate()
                 self._specs = self._list_placeable()
                 self._specs = {name: self._renew(spec) for name, spec in self._specs.items()}
-                await self.deploy()
+                await self._deploy_with_one_writer()
                 await self._wait_for_deploy(within_s)
                 await wait_for_success(world, self._cluster, STACK)
                 return
             await asyncio.sleep(5.0)
         raise Violation("no deploy was accepted")
+
+    async def _deploy_with_one_writer(self) -> None:
+        """Deploy, with one replica if a member has become a single writer since it had more."""
+        try:
+            await self.deploy()
+        except ClientError as error:
+            if "single-writer storage" not in str(error):
+                raise
+            self._specs = {name: replace(spec, replicas=1) for name, spec in self._specs.items()}
+            await self.deploy()
 
     async def _activate(self) -> None:
         for worker in self._cluster.workers:
