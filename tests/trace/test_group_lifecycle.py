@@ -15,10 +15,20 @@ from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
 from skep.manager.orchestration.orchestrator.core.slots import is_running
 from skep.manager.workloads.resources.core.status import service_view
 from tests.trace.support.events import assert_events, lose_at_once, stage, start_on_four_nodes
-from tests.trace.support.groups import GIB, NEVER, app, assert_paired, live, versions, vpn
+from tests.trace.support.groups import (
+    GIB,
+    NEVER,
+    app,
+    assert_paired,
+    live,
+    update,
+    versions,
+    vpn,
+    watch,
+)
 from tests.trace.support.members import set_status
 from tests.trace.support.stacks import CRASHING, DATA, deploy, request, run, shop
-from tests.trace.support.stage import Stage
+from tests.trace.support.stage import Stage, run_sync
 from tests.trace.support.storage import finish, hold
 
 __all__ = ["stage"]
@@ -132,6 +142,22 @@ def test_drain_starts_a_whole_instance_first(stage: Stage) -> None:
         30.0 vpn.1a shutdown
         """,
     )
+
+
+def test_move_does_not_finish_with_a_dependent_that_an_update_has_just_stopped(
+    stage: Stage,
+) -> None:
+    """The passes of both members can share a command, whose trigger runs only after them."""
+    deploy(stage, vpn(), app())
+    stage.set_availability("n1", Availability.DRAIN)
+    run(stage, 5, stalled=("app",))
+    stage.report(stage.task("app.1"), TaskState.RUNNING)
+    stage.step("instances")
+    update(stage, app(2))
+    for name in ("app", "app", "vpn"):
+        run_sync(stage.actors["orchestrator"].reconcile(stage.service(name).id))
+    assert watch(stage) == 1
+    assert versions(stage, "app") == [2]
 
 
 def test_drain_stops_first_if_a_dependent_must_not_run_twice(stage: Stage) -> None:

@@ -55,6 +55,7 @@ from skep.manager.orchestration.orchestrator.core.storage import (
 from skep.manager.orchestration.orchestrator.core.watchers import Watchers
 from skep.manager.orchestration.scheduler.core.affinity.layout import may_change_affinity
 from skep.manager.orchestration.services import ahead
+from skep.manager.orchestration.services.instances import with_current_instances
 from skep.manager.orchestration.services.revisions import (
     REVISION_HISTORY_LIMIT,
     latest_revision,
@@ -288,7 +289,9 @@ class Orchestrator(ServiceReconciler):
 
     def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:
         planned_for, plan = self._planned.pop(service_id, (None, Plan()))
-        snapshot = self._snapshot(tx, service_id, tx.now_ns)
+        is_member = planned_for is not None and planned_for.membership is not None
+        view = with_current_instances(tx, service_id) if is_member else tx
+        snapshot = self._snapshot(view, service_id, tx.now_ns)
         if planned_for is None or snapshot is None or not _can_reuse(plan, planned_for, snapshot):
             # The state has changed since the plan was computed.
             plan = self._plan(snapshot)

@@ -216,6 +216,20 @@ def update_instances(tx: Transaction, task_ids: Iterable[TaskId]) -> None:
                 queue += (other.id for other in _list_slot(tx, task))
 
 
+def with_current_instances(tx: Transaction, service_id: ServiceId) -> View:
+    """Return a view in which `Task.instance` is up to date for a service. Nothing is written.
+
+    The stored value changes only at the end of a command, so it may still count a dependent that an
+    earlier transaction of that command has stopped.
+    """
+    owners = [task for task in tx.tasks_of_service(service_id) if task.instance and task.is_wanted]
+    for owner in owners:
+        owners += (task for task in tx.tasks_bound_to(owner.id) if task.instance)
+    view = Transaction(tx, tx.now_ns)
+    update_instances(view, (task.id for task in owners))
+    return view
+
+
 def are_instances_current(view: View, task_ids: Iterable[TaskId]) -> bool:
     """Return whether `update_instances` would change nothing, as it does after a lost trigger."""
     probe = Transaction(view, 0)
