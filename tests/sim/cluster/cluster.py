@@ -408,7 +408,8 @@ class SimCluster:
         self.checker.traffic.check(network_states, now)
         if machine.status.state is TaskState.STARTING:
             return  # It is only a backend of last resort, and is not drained.
-        for network_state in network_states:
+        # Right after a reboot, a netproxy only knows its saved endpoints.
+        for network_state in (peer.network_state() for peer in self.workers if peer.has_synced):
             if routes := self.checker.traffic.routes_to(task, network_state):
                 details = (
                     f"{task.id} on {worker.name}: {network_state.name} via {', '.join(routes)}"

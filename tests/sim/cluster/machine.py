@@ -85,8 +85,11 @@ class ObservedNetwork:
         self.departures = network.departures
         self.applying: int | None = None
         self.snapshot = ClusterSnapshot()
+        self.first_version = 0
+        """The first version that was applied, which after a restart is the saved one."""
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
+        self.first_version = self.first_version or snapshot.version
         self.applying, self.snapshot = snapshot.version, snapshot
         try:
             return await self.network.apply(snapshot)
@@ -195,6 +198,12 @@ class Worker:
         return NetworkState(
             self.name, self.kernel, self.plane, version if is_valid else 0, self.quiet_since
         )
+
+    @property
+    def has_synced(self) -> bool:
+        """Whether the netproxy is running, and has moved on from the state that it started with."""
+        network = self.network
+        return network is not None and self.progress.applied_version > network.first_version
 
     async def _agent(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()
