@@ -79,6 +79,7 @@ def change(
     service. A spec that differs only in its replica count scales the service, without a revision.
     With `is_rollback`, a job starts no run, and the spec is not released as a canary. `release` is
     the number of the stack revision that the change applies, if any; see `next_service_number`.
+    Such a change always resumes a paused update, because it would otherwise fail for that pause.
     """
     status = service.update
     if spec == service.spec:
@@ -113,16 +114,10 @@ def change(
     tx.update(changed)
     if not is_scaling:
         tx.create(_prepare_next(tx, service, changed, is_rollback=is_rollback))
+    is_paused = changed.update is not None and changed.update.state.is_paused
+    if release and is_paused:
+        return change(tx, changed, changed.spec, is_rollback=is_rollback)
     return changed
-
-
-def retry(tx: Transaction, service: Service) -> Service:
-    """Resume a service's update if it is paused, and return the service.
-
-    A deploy calls this after `change`, because it would otherwise fail for the earlier pause.
-    """
-    is_paused = service.update is not None and service.update.state.is_paused
-    return change(tx, service, service.spec) if is_paused else service
 
 
 def _as_scaled_by_user(service: Service, now_ns: int) -> Service:

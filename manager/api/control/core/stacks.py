@@ -39,7 +39,7 @@ from skep.manager.api.control.core.services import (
 )
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services import failed_images, revisions
+from skep.manager.orchestration.services import failed_images
 from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
@@ -293,8 +293,6 @@ class _Deploy:
         check_in_stack(service, stack, field)
         changed = change_service(tx, service, spec, field, is_rollback=is_rollback, release=number)
         if changed is not service:
-            if not is_rollback:
-                revisions.retry(tx, changed)
             return True
         tasks = tx.tasks_of_service(service.id)
         retry = None if is_rollback else retry_job(service, tx.now_ns, tasks)

@@ -387,7 +387,6 @@ def apply_change(
             new = revisions.create(tx, new, change.revision)
         else:
             new = revisions.change(tx, service, new.spec, release=change.revision)
-            new = revisions.retry(tx, new)
         if stack.update is not None and list_unpaired(tx, new):
             # Its group was scaled while the change was waiting.
             waiting = (item.name for item in stack.update.services if item.is_waiting)
