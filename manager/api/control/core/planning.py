@@ -245,7 +245,8 @@ def _plan_service(
     elif change.is_restarted:
         kind = PlannedChange.RESTART
     else:
-        is_replaced = needs_new_tasks(old.spec, spec)
+        is_retried = old.update is not None and old.update.state.is_paused
+        is_replaced = is_retried or needs_new_tasks(old.spec, spec)
         kind = PlannedChange.REPLACE if is_replaced else PlannedChange.ADJUST
     is_replacing = kind in (PlannedChange.REPLACE, PlannedChange.RESTART)
     batch_size = spec.update.parallelism or spec.replicas
