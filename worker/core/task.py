@@ -251,7 +251,7 @@ class TaskMachine:
             if Call.STOP in self._calls.busy:
                 self._continue_stop(at)
             for call, timeout_s in _TIMEOUTS_S.items():
-                if call in self._calls.busy or {call, Call.STOP} <= self._calls.due.keys():
+                if Call.STOP in self._calls.due and call in {*self._calls.busy, *self._calls.due}:
                     extension_s = timeout_s(updated) - timeout_s(previous)
                     self._schedule(at, Call.STOP, self._calls.due[Call.STOP] + extension_s - at.now)
         if assignment.listen != self.assignment.listen and assignment.task.revision != ORPHANED:
