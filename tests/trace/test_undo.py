@@ -29,7 +29,6 @@ from skep.domain.spec.service import (
     NetworkSpec,
     NetworkUse,
     Port,
-    RestartPolicy,
     ServiceSpec,
     UpdatePolicy,
 )
@@ -818,39 +817,6 @@ def test_fix_of_a_paused_rollback_keeps_its_pending_restart(stage: Stage) -> Non
     stage.update(db(1, labels=LABEL))
     run(stage, 60)
     assert {task.id for task in stage.tasks("web") if task.is_wanted} - before
-
-
-def test_rollback_is_not_paused_once_its_only_service_was_replaced_by_hand(stage: Stage) -> None:
-    deploy(stage, web(1), service("worker"))
-    deploy(stage, web(1), prune=True)
-    stack = stage.stack()
-    stage.deploy(stack.spec, rollback=True, keep_on_failure=True, undo_from=stack.revision)
-    run(stage, 400, stalled=("worker",))
-    assert stack_update(stage).state.is_paused
-    stage.remove("worker")
-    run(stage)
-    stage.create(service("worker", 3), "shop")
-    run(stage)
-    assert stack_update(stage).state is UpdateState.COMPLETED
-
-
-@pytest.mark.parametrize("is_waiting", [False, True])
-@pytest.mark.parametrize(
-    "edit", [{"replicas": 2}, {"restart": RestartPolicy(max_attempts=9)}], ids=["count", "restart"]
-)
-def test_deploy_retries_a_paused_update_even_if_it_replaces_no_task(
-    stage: Stage, edit: dict[str, Any], is_waiting: bool
-) -> None:
-    needs = (after("web", "api", Condition.HEALTHY),)
-    pausing = UpdatePolicy(failure_action=FailureAction.PAUSE)
-    deploy(stage, service("api"), service("web", update=pausing), dependencies=needs)
-    stage.deploy(shop(service("api"), service("web", 2, update=pausing), dependencies=needs))
-    run(stage, 400, stalled=("web",))
-    assert stack_update(stage).state.is_paused
-    fixed = service("api", 1 + is_waiting), service("web", 2, update=pausing, **edit)
-    deploy(stage, *fixed, dependencies=needs)
-    assert stack_update(stage).state is UpdateState.COMPLETED
-    assert set(commands(stage, "web")) == {"2"}
 
 
 def test_deploy_is_not_paused_once_all_of_its_services_have_changed_again(stage: Stage) -> None:

@@ -421,6 +421,21 @@ def test_drain_that_ends_as_it_times_out_does_not_cancel_the_stop() -> None:
     assert task.done(Call.DRAIN, timeout_at) == []
 
 
+def test_stop_policy_changes_while_an_owner_awaits_its_dependents_after_a_drain() -> None:
+    task = running_task(is_published=True)
+    task.machine.group.has_live_dependents = lambda: True
+    task.want(DesiredState.SHUTDOWN, 0.0)
+    task.due(Call.DRAIN, DRAIN_DEADLINE_S)
+    timeout_at = DRAIN_DEADLINE_S + 10.0
+    assert task.due(Call.STOP, timeout_at) == []
+    assigned = task.machine.assignment
+    run = replace(assigned.spec.task.run, stop_grace_ns=SECOND_NS)
+    spec = replace(assigned.spec, task=replace(assigned.spec.task, run=run))
+    task.machine.assign(at(timeout_at + 1.0), replace(assigned, spec=spec))
+    task.machine.group.has_live_dependents = lambda: False
+    assert task.machine.resume_stop(at(timeout_at + 2.0)) == [task.call(Call.STOP)]
+
+
 @pytest.mark.parametrize(("becomes_idle", "reported"), [(True, 0), (False, 2)])
 def test_final_status_has_the_connections_that_stayed_busy(
     *, becomes_idle: bool, reported: int
