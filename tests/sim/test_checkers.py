@@ -44,7 +44,7 @@ from tests.trace.support.groups import app, live, vpn
 from tests.trace.support.members import set_status
 from tests.trace.support.rebalancing import stage
 from tests.trace.support.stacks import CRASHING, after, db, deploy, job, run, service, shop
-from tests.trace.support.stage import Stage
+from tests.trace.support.stage import Stage, run_sync
 from tests.trace.support.users import call
 
 __all__ = ["stage"]
@@ -177,6 +177,17 @@ def test_owner_is_replaced_in_the_command_that_reports_it_unhealthy() -> None:
     assert not stopped.is_wanted
     change = Change(version=1, action=WatchAction.UPDATE, row=stopped, old=serving)
     InstanceChecker(pytest.fail, (), ()).applied([change], stage.store.tables)
+
+
+def test_last_member_of_a_chain_is_the_first_to_follow_a_removed_task() -> None:
+    problems: list[str] = []
+    removed: set[str] = set()
+    stage = start(InstanceChecker(problems.append, removed, ()).applied)
+    deploy(stage, vpn(), app(), app(name="logs", owner="app"))
+    removed.add(stage.task("vpn.1").id)
+    stage.remove_task("vpn.1")
+    run_sync(stage.actors["orchestrator"].reconcile(stage.service("logs").id))
+    assert (live(stage, "logs"), problems) == ([], [])
 
 
 @pytest.mark.parametrize("is_placed_first", [True, False])

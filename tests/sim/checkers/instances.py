@@ -55,8 +55,7 @@ class InstanceChecker:
             return
         if not new.status.may_be_available:
             return  # The command also contains the report that it no longer serves.
-        owners = (tables.get(Task, task_id) for task_id in old.owner_task_ids)
-        if not all(owner and owner.is_wanted and owner.status.is_up for owner in owners):
+        if not _has_owners(tables, old):
             return  # It follows an owner, whose own stop is checked.
         written = (change.row for change in changes if isinstance(change.row, Task))
         slot = [t for t in _list_slot(tables, service, old.slot) if t.id != old.id]
@@ -110,6 +109,12 @@ def _changes_spec(change: Change, group: Group) -> bool:
     if not (isinstance(old, Service) and isinstance(new, Service)) or old.spec == new.spec:
         return False
     return any(name in group.members for name in (new.name, *owners_of(old.spec)))
+
+
+def _has_owners(tables: Tables, task: Task) -> bool:
+    """Return whether all of a task's owners, direct or not, are desired and up."""
+    owners = (tables.get(Task, task_id) for task_id in task.owner_task_ids)
+    return all(t and t.is_wanted and t.status.is_up and _has_owners(tables, t) for t in owners)
 
 
 def _may_serve(task: Task) -> bool:
