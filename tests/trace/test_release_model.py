@@ -38,6 +38,7 @@ MODEL_CORRECTIONS = (
     14003698,
     15002083,
     15004071,
+    17001235,
 )
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".

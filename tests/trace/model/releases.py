@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Literal
 
 CANARY, STORAGE = "api", "db"
@@ -170,7 +170,10 @@ class Model:
             not service.has_undone or (last.is_withdrawn and last.before[name] == version)
         ):
             if last.before[name] == version:
-                self._detach(last, name)
+                # An earlier release from the same version has failed, and is undone as well.
+                changes = [r for r in reversed(self._history) if name in r.before]
+                for undone in list(takewhile(lambda r: r.before[name] == version, changes)):
+                    self._detach(undone, name)
             elif last in self._open:
                 self._commit_separately(last, name)
         else:
