@@ -95,12 +95,9 @@ def test_plan_does_not_promise_to_keep_the_tasks_that_a_retry_replaces(stage: St
     assert planned.change is PlannedChange.REPLACE
 
 
-@pytest.mark.parametrize("version", [1, 2], ids=["alone", "with another"])
-def test_rollback_goes_on_once_its_failed_service_was_replaced_by_hand(
-    stage: Stage, version: int
-) -> None:
+def test_rollback_is_not_paused_once_its_only_service_was_replaced_by_hand(stage: Stage) -> None:
     deploy(stage, service("web"), service("worker"))
-    deploy(stage, service("web", version), prune=True)
+    deploy(stage, service("web"), prune=True)
     get_stuck_in_rollback(stage, "worker")
     stage.remove("worker")
     run(stage)

@@ -354,11 +354,8 @@ def _detach(
             records.commit_separately(tx, records.as_unreleased(release, deleted), names)
             if release.changes and not rest.changes:
                 rest = replace(rest, predecessor=0)
-            if rest.kind is ReleaseKind.ROLLBACK:
-                # Only the rest is resumed. The detached part still records its failure.
-                rest = _as_resumed(rest, tx.now_ns)
-            is_paused = rest.kind is ReleaseKind.DEPLOY and rest.status.state.is_paused
-            is_spent = is_paused and not rest.changes
+            has_restarts = rest.kind is not ReleaseKind.DEPLOY and rest.status.services
+            is_spent = rest.status.state.is_paused and not (rest.changes or has_restarts)
             if is_spent or (release.watch is not None and release.status.failed in names):
                 rest = records.as_committed(rest, tx.now_ns)
             records.save(tx, rest)
@@ -550,6 +547,9 @@ def _open_separately(
         change = replace(holder.changes[0], after=new.spec)
         records.discard(tx, holder)
     _detach(tx, stack.id, {new.name})
+    # Resume only the rest of a rollback. The detached part still records its failure.
+    if holder is not None and (rest := tx.get(Release, holder.id)):
+        records.save(tx, _as_resumed(rest, tx.now_ns))
     is_undo = restored and (records.forget(tx, new, restored) or holder is not None)
     if not is_undo:
         _record(tx, stack, change, new.revision)
