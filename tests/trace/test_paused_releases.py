@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.messages.control import UpdateServiceRequest
 from skep.domain.messages.planning import PlannedChange
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import FailureAction, RestartPolicy, UpdateOrder, UpdatePolicy
 from skep.manager.api.control.core.services import update_service
-from tests.trace.support.events import stage
+from tests.trace.support.events import stage, status_of
 from tests.trace.support.stacks import (
     CRASHING,
     after,
@@ -85,6 +86,16 @@ def test_docker_deploy_of_a_restart_policy_retries_a_paused_update(stage: Stage)
     send(restart=PATIENT)
     run(stage)
     assert commands(stage, "web") == {"2"}
+
+
+def test_docker_scale_does_not_retry_a_paused_update(stage: Stage) -> None:
+    deploy(stage, service("web", replicas=3, update=PAUSING))
+    stage.update(service("web", CRASHING, replicas=3, update=PAUSING))
+    run(stage)
+    scaled = replace(stage.service().spec, replicas=4)
+    request = UpdateServiceRequest(request_id="r", ref="web", spec=scaled, stack="shop")
+    call(stage, update_service, request)
+    assert status_of(stage, "web").state is UpdateState.PAUSED
 
 
 def test_plan_does_not_promise_to_keep_the_tasks_that_a_retry_replaces(stage: Stage) -> None:

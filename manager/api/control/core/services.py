@@ -160,6 +160,8 @@ def update_service(
         if request.stack:
             _, release = write_spec(tx, request.stack, spec, new_id)
             service = find(tx, Service, service.id)
+        if is_same_release(service.spec, spec):
+            release = 0  # It only scales the service, even if the stack has listed another spec.
         changed = change_service(tx, service, spec, release=release)
         # A deploy does not resume a release, because it may be meant for another service.
         if changed.spec == service.spec and changed.canary is not None and changed.canary.is_held:
