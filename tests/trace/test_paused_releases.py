@@ -107,6 +107,24 @@ def test_plan_does_not_promise_to_keep_the_tasks_that_a_retry_replaces(stage: St
 
 
 def test_rollback_is_not_paused_once_its_only_service_was_replaced_by_hand(stage: Stage) -> None:
+def test_plan_announces_no_interruption_if_a_retry_has_no_task_to_replace(stage: Stage) -> None:
+    fixed = service("web", 2, update=PAUSING)
+    deploy(stage, service("web", update=PAUSING))
+    stage.deploy(shop(fixed))
+    stage.run()
+    stage.fail("web.1")
+    run(stage)
+    assert stack_update(stage).state.is_paused
+    task, (planned,) = stage.task("web.1"), stage.plan(shop(fixed)).services
+    deploy(stage, fixed)
+    assert stage.task("web.1").id == task.id
+    assert (planned.change, planned.is_interrupted) == (PlannedChange.ADJUST, False)
+
+
+@pytest.mark.parametrize("version", [1, 2], ids=["alone", "with another"])
+def test_rollback_goes_on_once_its_failed_service_was_replaced_by_hand(
+    stage: Stage, version: int
+) -> None:
     deploy(stage, service("web"), service("worker"))
     deploy(stage, service("web"), prune=True)
     get_stuck_in_rollback(stage, "worker")

@@ -246,7 +246,9 @@ def _plan_service(
         kind = PlannedChange.RESTART
     else:
         is_retried = old.update is not None and old.update.state.is_paused
-        is_replaced = is_retried or needs_new_tasks(old.spec, spec)
+        tasks = tx.tasks_of_service(service.id) if is_retried else ()
+        has_outdated = any(t.is_wanted and t.revision != service.task_revision for t in tasks)
+        is_replaced = has_outdated or needs_new_tasks(old.spec, spec)
         kind = PlannedChange.REPLACE if is_replaced else PlannedChange.ADJUST
     is_replacing = kind in (PlannedChange.REPLACE, PlannedChange.RESTART)
     batch_size = spec.update.parallelism or spec.replicas
