@@ -28,7 +28,7 @@ from tests.trace.support.groups import (
 )
 from tests.trace.support.members import set_status
 from tests.trace.support.stacks import CRASHING, DATA, deploy, request, run, shop
-from tests.trace.support.stage import Stage, run_sync
+from tests.trace.support.stage import Stage
 from tests.trace.support.storage import finish, hold
 
 __all__ = ["stage"]
@@ -154,8 +154,7 @@ def test_move_does_not_finish_with_a_dependent_that_an_update_has_just_stopped(
     stage.report(stage.task("app.1"), TaskState.RUNNING)
     stage.step("instances")
     update(stage, app(2))
-    for name in ("app", "app", "vpn"):
-        run_sync(stage.actors["orchestrator"].reconcile(stage.service(name).id))
+    stage.share_command("app", "app", "vpn")
     assert watch(stage) == 1
     assert versions(stage, "app") == [2]
 

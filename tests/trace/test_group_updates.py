@@ -211,6 +211,18 @@ def test_budget_of_one_member_limits_the_update_of_another(
     assert versions(stage, updated) == [2, 2, 2]
 
 
+def test_budget_of_an_owner_counts_a_dependent_that_the_command_has_stopped(stage: Stage) -> None:
+    dependents = app(replicas=3, update=STOP_FIRST), app(name="logs", replicas=3)
+    deploy(stage, vpn(replicas=3, disruption_budget=ONE), *dependents)
+    update(stage, app(2))
+    stage.restart_task("logs.2")
+    stage.settle()
+    stage.work()
+    stage.share_command("app", "logs")
+    stage.step("instances")
+    assert watch(stage) == 2
+
+
 def test_owner_waits_for_the_safe_to_stop_check_of_a_dependent(stage: Stage) -> None:
     deploy(stage, vpn(update=STOP_FIRST), app(safe_to_stop=HealthCheck(test=("CMD", "true"))))
     stage.set_availability("n1", Availability.DRAIN)

@@ -289,9 +289,7 @@ class Orchestrator(ServiceReconciler):
 
     def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:
         planned_for, plan = self._planned.pop(service_id, (None, Plan()))
-        is_member = planned_for is not None and planned_for.membership is not None
-        view = with_current_instances(tx, service_id) if is_member else tx
-        snapshot = self._snapshot(view, service_id, tx.now_ns)
+        snapshot = self._snapshot(with_current_instances(tx), service_id, tx.now_ns)
         if planned_for is None or snapshot is None or not _can_reuse(plan, planned_for, snapshot):
             # The state has changed since the plan was computed.
             plan = self._plan(snapshot)

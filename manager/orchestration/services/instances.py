@@ -216,18 +216,16 @@ def update_instances(tx: Transaction, task_ids: Iterable[TaskId]) -> None:
                 queue += (other.id for other in _list_slot(tx, task))
 
 
-def with_current_instances(tx: Transaction, service_id: ServiceId) -> View:
-    """Return a view in which `Task.instance` is up to date for a service. Nothing is written.
+def with_current_instances(tx: Transaction) -> View:
+    """Return a view in which `Task.instance` reflects the command so far. Nothing is written.
 
     The stored value changes only at the end of a command, so it may still count a dependent that an
     earlier transaction of that command has stopped.
     """
-    owners = [task for task in tx.tasks_of_service(service_id) if task.instance and task.is_wanted]
-    for owner in owners:
-        owners += (task for task in tx.tasks_bound_to(owner.id) if task.instance)
+    tasks = (row for row in tx.base_writes.values() if type(row) is Task)
     view = Transaction(tx, tx.now_ns)
-    update_instances(view, (task.id for task in owners))
-    return view
+    update_instances(view, (id_ for task in tasks for id_ in task.owner_task_ids))
+    return tx if view.is_empty else view
 
 
 def are_instances_current(view: View, task_ids: Iterable[TaskId]) -> bool:

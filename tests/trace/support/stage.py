@@ -221,6 +221,21 @@ class Stage:
             self._writer = Writer.DISPATCHER
         return True
 
+    def share_command(self, *steps: str | Callable[[Transaction], object]) -> None:
+        """Commit several writes as one command. A name stands for that service's next plan."""
+        orchestrator = cast("Orchestrator", self.actors["orchestrator"])
+
+        def write(command: Transaction) -> None:
+            for step in steps:
+                tx = Transaction(command, command.now_ns)
+                if isinstance(step, str):
+                    orchestrator._write(tx, self.service(step).id)
+                else:
+                    step(tx)
+                command.merge(tx)
+
+        self.store.commit(write)
+
     def settle(self) -> int:
         """Run the reconcilers until no key is queued, and return the number of passes."""
         before = self.passes
