@@ -25,6 +25,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.tasktext import reveal
 from skep.errors import CallError
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestration.orchestrator.core.snapshot import read_snapshot
 from tests.trace.support.events import stage, status_of
@@ -236,6 +237,28 @@ def test_owner_waits_for_the_safe_to_stop_check_of_a_dependent(stage: Stage) -> 
     run(stage)
     assert_paired(stage, 1)
     assert stage.task("app.1").node_id == "n2"
+
+
+def test_old_result_does_not_answer_a_check_that_is_renewed_as_a_dependent_changes(
+    stage: Stage,
+) -> None:
+    deploy(stage, vpn(update=STOP_FIRST, safe_to_stop=HealthCheck(test=("CMD", "true"))), app())
+    stage.set_availability("n1", Availability.DRAIN)
+    run(stage, 4)
+
+    def toggle_readiness(tx: Transaction) -> None:
+        task = stage.tasks("app")[0]
+        tx.update(with_value(task, "status.is_ready", not task.status.is_ready))
+
+    for _ in range(2):
+        task = stage.tasks("vpn")[0]
+        assert task.stop_check is not None
+        stage.clock.advance(60)
+        result = StopCheckResult(number=task.stop_check.number, is_safe=True)
+        set_status(stage, task, stop_check=result)
+        stage.share_command(toggle_readiness, "vpn")
+    stage.settle()
+    assert stage.tasks("vpn")[0].is_wanted
 
 
 def test_update_that_keeps_its_group_from_being_placed_is_rolled_back(stage: Stage) -> None:

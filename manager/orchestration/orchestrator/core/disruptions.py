@@ -390,7 +390,7 @@ class _StopGate:
         now_ns, request = self._snapshot.now_ns, task.stop_check
         if request is None or not self._is_current(task, request, revision):
             request = StopCheckRequest(
-                number=task.version,
+                number=now_ns,
                 revision=revision.number,
                 requested_at_ns=now_ns,
                 waiting_at_ns=now_ns if request is None else request.waiting_at_ns,
