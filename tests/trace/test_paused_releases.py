@@ -12,6 +12,7 @@ from skep.domain.messages.planning import PlannedChange
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import FailureAction, RestartPolicy, UpdateOrder, UpdatePolicy
+from skep.manager.api.control.core.lifecycle import stop_stack
 from skep.manager.api.control.core.services import update_service
 from tests.trace.support.events import stage, status_of
 from tests.trace.support.stacks import (
@@ -19,6 +20,7 @@ from tests.trace.support.stacks import (
     after,
     commands,
     deploy,
+    request,
     roll_back,
     run,
     service,
@@ -106,7 +108,6 @@ def test_plan_does_not_promise_to_keep_the_tasks_that_a_retry_replaces(stage: St
     assert planned.change is PlannedChange.REPLACE
 
 
-def test_rollback_is_not_paused_once_its_only_service_was_replaced_by_hand(stage: Stage) -> None:
 def test_plan_announces_no_interruption_if_a_retry_has_no_task_to_replace(stage: Stage) -> None:
     fixed = service("web", 2, update=PAUSING)
     deploy(stage, service("web", update=PAUSING))
@@ -121,10 +122,7 @@ def test_plan_announces_no_interruption_if_a_retry_has_no_task_to_replace(stage:
     assert (planned.change, planned.is_interrupted) == (PlannedChange.ADJUST, False)
 
 
-@pytest.mark.parametrize("version", [1, 2], ids=["alone", "with another"])
-def test_rollback_goes_on_once_its_failed_service_was_replaced_by_hand(
-    stage: Stage, version: int
-) -> None:
+def test_rollback_is_not_paused_once_its_only_service_was_replaced_by_hand(stage: Stage) -> None:
     deploy(stage, service("web"), service("worker"))
     deploy(stage, service("web"), prune=True)
     get_stuck_in_rollback(stage, "worker")
@@ -133,3 +131,13 @@ def test_rollback_goes_on_once_its_failed_service_was_replaced_by_hand(
     stage.create(service("worker", 3), "shop")
     run(stage)
     assert stack_update(stage).state is UpdateState.COMPLETED
+
+
+def test_rollback_stays_paused_if_a_service_that_it_has_finished_changes(stage: Stage) -> None:
+    deploy(stage, service("web"), service("worker"))
+    deploy(stage, service("web", 2), prune=True)
+    get_stuck_in_rollback(stage, "worker")
+    stage.update(service("web", 3))
+    run(stage, stalled=("worker",))
+    assert stack_update(stage).state.is_paused
+    assert request(stage, stop_stack, "worker") == ("worker",)
