@@ -20,8 +20,16 @@ from skep.domain.rows.problems import TaskReason
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import DOCKER, FailureAction, NetworkSpec, NetworkUse, UpdatePolicy
+from skep.domain.spec.service import (
+    DOCKER,
+    FailureAction,
+    NetworkSpec,
+    NetworkUse,
+    ServiceMode,
+    UpdatePolicy,
+)
 from skep.manager.api.control.core.canary import abort_service, promote_service
+from skep.manager.api.control.core.lifecycle import stop_stack
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
 from tests.sim.checkers.cluster import ClusterChecker
@@ -315,6 +323,19 @@ def test_update_completes_without_a_slot_whose_card_was_unplugged() -> None:
     stage.set_availability(first, Availability.PAUSE)
     run(stage)
     assert status_of(stage).state is UpdateState.COMPLETED
+
+
+def test_global_service_is_updated_after_its_only_node_was_drained_during_a_stop() -> None:
+    stage = start(UpdateChecker(pytest.fail).applied)
+    deploy(stage, service("web", mode=ServiceMode.GLOBAL))
+    stacks.request(stage, stop_stack)
+    run(stage)
+    stage.set_availability("n1", Availability.DRAIN)
+    deploy(stage, service("web", 2, mode=ServiceMode.GLOBAL))
+    assert status_of(stage).state is UpdateState.COMPLETED
+    stage.set_availability("n1", Availability.ACTIVE)
+    run(stage)
+    assert stacks.commands(stage, "web") == {"2"}
 
 
 def test_update_completes_between_the_reports_of_a_dependent_and_its_crashed_owner() -> None:

@@ -447,7 +447,12 @@ class UpdateChecker:
             )
             if was_placed and not has_served and slot not in self._unaffected_slots[new.id]:
                 lost.append(slot)
-        if len(lost) < len(self._slots(new)):
+        # A global service that has lost all of its nodes may keep the rows of stopped tasks.
+        is_empty = new.spec.mode is ServiceMode.GLOBAL and not any(
+            task.is_wanted or task.revision == new.task_revision
+            for task in self._tasks.get(new.id, {}).values()
+        )
+        if is_empty or len(lost) < len(self._slots(new)):
             # A release that is proven elsewhere may wait for a node.
             lost = [slot for slot in lost if not self._is_unplaceable(new, slot)]
         if len(lost) / max(self._count(new), 1) > status.policy.max_failure_ratio:
