@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import Mount
@@ -17,6 +18,7 @@ from tests.trace.support.stacks import (
     DATA,
     START_FIRST,
     after,
+    commands,
     db,
     deploy,
     exists,
@@ -116,6 +118,19 @@ def test_storage_is_handed_over_after_a_removal(stage: Stage) -> None:
     assert not running(stage, "copy")
     run(stage)
     assert [task.node_id for task in running(stage, "db", "copy")] == ["n2"]
+
+
+def test_waiting_task_does_not_start_because_its_service_gives_up_the_storage(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(BIND,), replicas=2, placement=on("node.hostname == n2")))
+    stage.remove_stack()
+    stage.create(copy(replicas=2, placement=on("node.hostname == n2")))
+    run(stage, stalled=("db",))
+    stage.update(copy(2, replicas=2, mounts=(), placement=on("node.hostname == n2")))
+    stage.settle()
+    waiting = [task for task in stage.tasks("copy") if task.revision == 1 and task.is_wanted]
+    assert [task.desired_state for task in waiting] == [DesiredState.READY]
+    run(stage, stalled=("db",))
+    assert commands(stage, "copy") == {"2"}
 
 
 def test_rollback_keeps_an_arrangement_but_does_not_return_to_one(stage: Stage) -> None:

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from skep.domain.base import SECOND_NS, NodeId, TaskId
+from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
 from skep.domain.devices import are_in_conflict
 from skep.domain.groups import owner_in
 from skep.domain.ingress import survives_drain
@@ -99,9 +99,9 @@ class Snapshot:
     """The task revision from before the update."""
     capacity_checks: list[NodeId] = field(default_factory=list)
     """The nodes for which `has_capacity` has been called."""
-    previous_writers: Callable[[], Sequence[Task]] = tuple
-    """Returns the tasks of other services that must exit before this service uses its storage."""
-    writers_for_any_node: Callable[[], Sequence[Task]] = tuple
+    previous_writers: Callable[[int], Sequence[Task]] = lambda _: ()
+    """Returns the tasks of other services that must exit before a revision uses its storage."""
+    writers_for_any_node: Callable[[int], Sequence[Task]] = lambda _: ()
     """Returns `previous_writers`, without those that matter only to tasks on their lost node."""
     awaits_predecessor: Callable[[], bool] = bool
     """Returns whether one of `previous_writers` may still keep running, in a handover."""
@@ -158,7 +158,10 @@ class Snapshot:
         is_same = is_same and self.timeline == earlier.timeline
         is_same = is_same and self.provisional == earlier.provisional
         is_same = is_same and self.stack_slots() == earlier.stack_slots()
-        return is_same and not self.previous_writers() and not earlier.previous_writers()
+        return is_same and not self._awaits_writers() and not earlier._awaits_writers()
+
+    def _awaits_writers(self) -> bool:
+        return bool(self.previous_writers(self.service.task_revision))
 
     def _has_same_group(self, earlier: Snapshot) -> bool:
         """Return whether the service's group is known not to affect a plan differently now.
@@ -347,9 +350,9 @@ class Snapshot:
         service_blockers = [
             old for old in candidates if old.id != new.id and self._blocks(old, new)
         ]
-        writers = self.previous_writers()
+        writers = self.previous_writers(new.revision)
         if writers and new.node_id is not None:
-            ids = {old.id for old in self.writers_for_any_node()}
+            ids = {old.id for old in self.writers_for_any_node(new.revision)}
             writers = [old for old in writers if old.id in ids or old.node_id == new.node_id]
         return [*service_blockers, *writers]
 
@@ -537,7 +540,7 @@ class Snapshot:
         """
         if self.membership is not None and self.awaits_owner(task):
             owners = map(self.read_member, self.membership.upstream)
-            if not any(o.previous_writers() for o in owners):
+            if not any(o._awaits_writers() for o in owners):
                 return False
         prepared = {
             dependent.service_id
@@ -777,7 +780,14 @@ def read_snapshot(
             members[member.id] = read_snapshot(view, member, now_ns, new_id, silent_ns)
         return members[member.id]
 
-    writers = functools.cache(lambda: previous_writers(view, service))
+    @functools.cache
+    def writers(revision: int, *, include_lost: bool = True) -> list[Task]:
+        # A task of an earlier revision may mount storage that the service has given up.
+        spec = spec_of(view, service.id, revision) or service.spec
+        is_same = spec.task.run.mounts == service.spec.task.run.mounts
+        user = service if is_same else replace(service, spec=spec)
+        return previous_writers(view, user, include_lost=include_lost)
+
     return Snapshot(
         service=service,
         tasks=tasks,
@@ -792,10 +802,10 @@ def read_snapshot(
         base_task_revision=base_task_revision(view, service),
         capacity_checks=capacity_checks,
         previous_writers=writers,
-        writers_for_any_node=functools.cache(
-            lambda: previous_writers(view, service, include_lost=False)
+        writers_for_any_node=functools.partial(writers, include_lost=False),
+        awaits_predecessor=functools.cache(
+            lambda: awaits_predecessor(view, service, writers(service.task_revision))
         ),
-        awaits_predecessor=functools.cache(lambda: awaits_predecessor(view, service, writers())),
         awaits_restored_dependency=lambda: awaits_restored_dependency(view, service),
         protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, requirements.read(task)),
