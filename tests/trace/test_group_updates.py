@@ -326,6 +326,19 @@ def test_update_fails_if_a_slot_will_not_get_its_new_owner(stage: Stage) -> None
     assert "no owner: vpn has exited" in reveal(status_of(stage, "app").message)
 
 
+def test_update_does_not_complete_while_an_old_task_is_about_to_start(stage: Stage) -> None:
+    deploy(stage, vpn(replicas=2, restart=NEVER), vpn(1, "app", replicas=2))
+    stage.fail("vpn.2")
+    stage.fail("app.2")
+    stage.settle()
+    starting = stage.task("app.2")
+    update(stage, app(2))
+    for _ in range(30):
+        stage.advance(1)
+        stage.work(lambda task, state: None if task.id == starting.id else state)
+    assert "no owner: vpn has exited" in reveal(status_of(stage, "app").message)
+
+
 @pytest.mark.parametrize("is_rejected", [False, True])
 def test_late_slot_of_a_joining_service_serves_until_its_successor_is_ready(
     stage: Stage, is_rejected: bool

@@ -33,7 +33,6 @@ from skep.manager.orchestration.orchestrator.core.progress import slot_update
 from skep.manager.orchestration.orchestrator.core.slots import (
     Slot,
     is_given_up,
-    is_live,
     slots_of,
     sort_by_age,
 )
@@ -134,12 +133,12 @@ def follow_owners(
 
 
 def list_unreached_slots(snapshot: Snapshot, membership: Membership) -> set[int]:
-    """Return the slots in which an outdated task runs, and that its new owner has yet to join."""
+    """Return the slots in which an outdated task may run, and that its new owner has not joined."""
     return {
         task.slot
         for task in snapshot.tasks
         if task.revision != snapshot.service.task_revision and task.slot not in membership.instances
-        if is_live(task) and snapshot.loss_reason(task) is None
+        if task.is_wanted and not task.is_terminal and snapshot.loss_reason(task) is None
     }
 
 
