@@ -8,15 +8,22 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
-from skep.domain.rows.states import DesiredState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.order import Condition
-from skep.domain.spec.service import ServiceMode, ServiceSpec, StackSpec
+from skep.domain.spec.service import (
+    FailureAction,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    UpdatePolicy,
+)
 from skep.domain.spec.storage import Mount
 from skep.errors import CallError
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     DATA,
     START_FIRST,
+    UNPULLABLE,
     after,
     commands,
     db,
@@ -32,6 +39,7 @@ from tests.trace.support.storage import BIND, NFS, PER_SLOT, STORAGE, on, runnin
 __all__ = ["stage"]
 
 SECOND = "'copy' would be a second instance of service 'db'"
+PAUSE = UpdatePolicy(failure_action=FailureAction.PAUSE)
 
 
 def copy(version: int = 1, **changes: Any) -> ServiceSpec:
@@ -131,6 +139,18 @@ def test_waiting_task_does_not_start_because_its_service_gives_up_the_storage(st
     assert [task.desired_state for task in waiting] == [DesiredState.READY]
     run(stage, stalled=("db",))
     assert commands(stage, "copy") == {"2"}
+
+
+@pytest.mark.parametrize("crashed", [("db",), ("db", "worker")])
+def test_services_that_failed_to_give_up_shared_storage_are_restarted(
+    stage: Stage, crashed: tuple[str, ...]
+) -> None:
+    deploy(stage, db(1), db(2, "worker"))
+    deploy(stage, *(db(UNPULLABLE, name, mounts=(), update=PAUSE) for name in ("db", "worker")))
+    for task in running(stage, *crashed):
+        stage.report(task, TaskState.FAILED)
+    run(stage)
+    assert (commands(stage, "db"), commands(stage, "worker")) == ({"1"}, {"2"})
 
 
 def test_rollback_keeps_an_arrangement_but_does_not_return_to_one(stage: Stage) -> None:

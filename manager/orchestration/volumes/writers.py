@@ -192,7 +192,9 @@ def _has_written(view: View, service: Service, writer_spec: ServiceSpec) -> bool
     """Return whether a service has already run alongside a writer with `writer_spec`."""
     # Storage that it has given up in the meantime must be handed back.
     rows = view.revisions_of(service.id)
-    gaps = [row.created_at_ns for row in rows if not write_same_storage(row.spec, writer_spec)]
+    writing = {row.number for row in rows if write_same_storage(row.spec, writer_spec)}
+    last = max(writing, default=0)
+    gaps = [row.created_at_ns for row in rows if row.number < last and row.number not in writing]
     started = {
         (task.service_id, task.revision)
         for task in view.tasks_of_service(service.id)
