@@ -30,6 +30,7 @@ from tests.trace.support.stacks import (
     deploy,
     exists,
     run,
+    scale,
     service,
     shop,
 )
@@ -151,6 +152,24 @@ def test_services_that_failed_to_give_up_shared_storage_are_restarted(
         stage.report(task, TaskState.FAILED)
     run(stage)
     assert (commands(stage, "db"), commands(stage, "worker")) == ({"1"}, {"2"})
+
+
+def test_paused_update_does_not_return_to_storage_that_was_taken_over(stage: Stage) -> None:
+    here = on("node.hostname == n2")
+    deploy(stage, db(1, mounts=(BIND,), placement=here))
+    deploy(stage, db(UNPULLABLE, mounts=(), update=PAUSE, placement=here))
+    stage.create(copy(placement=here))
+    stage.settle()
+    stage.report(running(stage, "db")[0], TaskState.FAILED)
+    run(stage)
+    assert [task.service_name for task in running(stage, "db", "copy")] == ["db"]
+    for replicas in (0, 1):
+        scale(stage, replicas, "db")
+        run(stage)
+        assert [task.service_name for task in running(stage, "db", "copy")] == ["copy"]
+    stage.remove("copy")
+    run(stage)
+    assert commands(stage, "db") == {"1"}
 
 
 def test_rollback_keeps_an_arrangement_but_does_not_return_to_one(stage: Stage) -> None:

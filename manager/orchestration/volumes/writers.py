@@ -25,7 +25,7 @@ from skep.domain.storage import (
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.handovers import list_replaced
 from skep.manager.orchestration.services.oneoffs import find_excluding_runs
-from skep.manager.orchestration.services.revisions import spec_of
+from skep.manager.orchestration.services.revisions import latest_revision, spec_of
 
 
 def previous_writers(view: View, service: Service, *, include_lost: bool = True) -> list[Task]:
@@ -41,6 +41,31 @@ def previous_writers(view: View, service: Service, *, include_lost: bool = True)
     """
     replaced = [task for old in list_replaced(view, service) for task in _list_blockers(view, old)]
     return [*replaced, *_find_writers(view, service, include_lost=include_lost)]
+
+
+def list_later_writers(view: View, service: Service, revision: int) -> list[Task]:
+    """Return the tasks of the services that have taken over the storage of an earlier revision.
+
+    A service counts once it has started. Until then, it waits for the tasks of that revision.
+    """
+    row = latest_revision(view, service.id, revision)
+    if row is None or not has_writable_storage(row.spec):
+        return []
+    later = (r.created_at_ns for r in view.revisions_of(service.id) if r.number > row.number)
+    since_ns = min(later, default=row.created_at_ns)
+    return [
+        task
+        for other in view.all(Service)
+        if UpdateOrder.START_FIRST not in (other.spec.update.order, row.spec.update.order)
+        if write_same_storage(row.spec, other.spec)
+        if not write_same_storage(service.spec, other.spec) and _has_written(view, other, row.spec)
+        if not any(
+            r.created_at_ns < since_ns and write_same_storage(row.spec, r.spec)
+            for r in view.revisions_of(other.id)
+        )
+        for task in view.tasks_of_service(other.id)
+        if not task.is_terminal or (task.is_wanted and not task.run)
+    ]
 
 
 def _list_blockers(view: View, old: Service) -> list[Task]:

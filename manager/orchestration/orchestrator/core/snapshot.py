@@ -55,7 +55,7 @@ from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.rollback_order import awaits_restored_dependency
 from skep.manager.orchestration.services.stopped import find_blocker
 from skep.manager.orchestration.volumes.copies import why_must_keep
-from skep.manager.orchestration.volumes.writers import previous_writers
+from skep.manager.orchestration.volumes.writers import list_later_writers, previous_writers
 
 # Allowance for netproxies that have yet to apply the change and for workers that report late.
 STOP_MARGIN_NS = 30 * SECOND_NS
@@ -784,9 +784,10 @@ def read_snapshot(
     def writers(revision: int, *, include_lost: bool = True) -> list[Task]:
         # A task of an earlier revision may mount storage that the service has given up.
         spec = spec_of(view, service.id, revision) or service.spec
-        is_same = spec.task.run.mounts == service.spec.task.run.mounts
-        user = service if is_same else replace(service, spec=spec)
-        return previous_writers(view, user, include_lost=include_lost)
+        if spec.task.run.mounts == service.spec.task.run.mounts:
+            return previous_writers(view, service, include_lost=include_lost)
+        previous = previous_writers(view, replace(service, spec=spec), include_lost=include_lost)
+        return [*previous, *list_later_writers(view, service, revision)]
 
     return Snapshot(
         service=service,
