@@ -44,6 +44,7 @@ from tests.trace.support.groups import (
 from tests.trace.support.members import set_status
 from tests.trace.support.stacks import CRASHING, DATA, START_FIRST, deploy, run, shop, version_of
 from tests.trace.support.stage import Stage
+from tests.trace.support.storage import on
 
 __all__ = ["stage"]
 
@@ -337,6 +338,14 @@ def test_update_does_not_complete_while_an_old_task_is_about_to_start(stage: Sta
         stage.advance(1)
         stage.work(lambda task, state: None if task.id == starting.id else state)
     assert "no owner: vpn has exited" in reveal(status_of(stage, "app").message)
+
+
+def test_update_does_not_wait_for_an_unplaced_slot_that_the_new_owner_lacks(stage: Stage) -> None:
+    one_node = replace(on("node.hostname == n2"), max_replicas_per_node=1)
+    owner = vpn(replicas=2, placement=one_node)
+    deploy(stage, owner, vpn(1, "app", replicas=3, placement=one_node))
+    deploy(stage, owner, app(2, replicas=2))
+    assert status_of(stage, "app").state is UpdateState.COMPLETED
 
 
 @pytest.mark.parametrize("is_rejected", [False, True])

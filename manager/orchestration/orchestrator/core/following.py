@@ -138,7 +138,8 @@ def list_unreached_slots(snapshot: Snapshot, membership: Membership) -> set[int]
         task.slot
         for task in snapshot.tasks
         if task.revision != snapshot.service.task_revision and task.slot not in membership.instances
-        if task.is_wanted and not task.is_terminal and snapshot.loss_reason(task) is None
+        if task.node_id and task.is_wanted and not task.is_terminal
+        if snapshot.loss_reason(task) is None
     }
 
 
