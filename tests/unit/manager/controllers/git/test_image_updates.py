@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import ClusterId
+from skep.domain.base import SECOND_NS, ClusterId
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.users import User, UserRole
 from skep.manager.cluster.leader.client import LeaderClient
@@ -36,8 +36,8 @@ def get_digest(shop: Following) -> str:
 
 def move_tag(shop: Following) -> bool:
     """Move the tag, and return whether the service has followed it."""
-    # An update to an earlier image may be due at the next full minute, and must finish first.
-    shop.cluster.advance(71)
+    # Updates start at each full minute. One may still be due, and the next must not come too early.
+    shop.cluster.advance(90 - shop.cluster.wall_ns() / SECOND_NS % 60)
     before = get_digest(shop)
     shop.cluster.agents.image_builds += 1
     assert shop.shell.skep("image outdated") == 8, shop.shell.out
