@@ -19,6 +19,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount
 from skep.errors import CallError
+from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     DATA,
@@ -29,6 +30,7 @@ from tests.trace.support.stacks import (
     db,
     deploy,
     exists,
+    request,
     run,
     scale,
     service,
@@ -170,6 +172,21 @@ def test_paused_update_does_not_return_to_storage_that_was_taken_over(stage: Sta
     stage.remove("copy")
     run(stage)
     assert commands(stage, "db") == {"1"}
+
+
+def test_stopped_service_keeps_storage_that_it_took_over(stage: Stage) -> None:
+    here = on("node.hostname == n2")
+    stage.create(db(1, mounts=(BIND,), placement=here))
+    run(stage)
+    stage.update(db(UNPULLABLE, mounts=(), update=PAUSE, placement=here))
+    run(stage)
+    scale(stage, 0, "db")
+    deploy(stage, copy(placement=here))
+    scale(stage, 1, "db")
+    for operation in (stop_stack, start_stack):
+        request(stage, operation)
+        run(stage)
+    assert [task.service_name for task in running(stage, "db", "copy")] == ["copy"]
 
 
 def test_rollback_keeps_an_arrangement_but_does_not_return_to_one(stage: Stage) -> None:

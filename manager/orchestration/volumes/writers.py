@@ -47,6 +47,7 @@ def list_later_writers(view: View, service: Service, revision: int) -> list[Task
     """Return the tasks of the services that have taken over the storage of an earlier revision.
 
     A service counts once it has started. Until then, it waits for the tasks of that revision.
+    It still counts while it is stopped, because it would not wait for them when it starts again.
     """
     row = latest_revision(view, service.id, revision)
     if row is None or not has_writable_storage(row.spec):
@@ -64,7 +65,7 @@ def list_later_writers(view: View, service: Service, revision: int) -> list[Task
             for r in view.revisions_of(other.id)
         )
         for task in view.tasks_of_service(other.id)
-        if not task.is_terminal or (task.is_wanted and not task.run)
+        if not (task.is_terminal and task.run)
     ]
 
 
