@@ -36,7 +36,7 @@ from tests.trace.support.stacks import (
     service,
     shop,
 )
-from tests.trace.support.stage import Stage
+from tests.trace.support.stage import Stage, run_sync
 from tests.trace.support.storage import BIND, NFS, PER_SLOT, STORAGE, on, running
 
 __all__ = ["stage"]
@@ -186,6 +186,29 @@ def test_stopped_service_keeps_storage_that_it_took_over(stage: Stage) -> None:
     for operation in (stop_stack, start_stack):
         request(stage, operation)
         run(stage)
+    assert [task.service_name for task in running(stage, "db", "copy")] == ["copy"]
+
+
+def test_old_task_does_not_start_if_its_storage_is_taken_after_planning(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here = on("node.hostname == n2")
+    deploy(stage, db(1, mounts=(BIND,), placement=here))
+    deploy(stage, db(UNPULLABLE, mounts=(), update=PAUSE, placement=here))
+    scale(stage, 0, "db")
+    run(stage)
+    scale(stage, 1, "db")
+    successor = stage.create(copy(placement=here))
+    orchestrator = stage.actors["orchestrator"]
+
+    async def write_second(*args: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        await orchestrator.reconcile(successor.id)
+        return await stage.store.update(*args, **options)
+
+    monkeypatch.setattr(stage.store, "update", write_second)
+    run_sync(orchestrator.reconcile(stage.service("db").id))
+    run(stage)
     assert [task.service_name for task in running(stage, "db", "copy")] == ["copy"]
 
 

@@ -423,9 +423,14 @@ def _record_waits(tx: Transaction, service: Service, plan: Plan) -> Service:
 def _can_reuse(plan: Plan, planned_for: Snapshot, snapshot: Snapshot) -> bool:
     """Return whether a plan is still valid.
 
-    An earlier transaction in the same command may have used up a budget that services share.
+    An earlier transaction in the same command may have used up a budget that services share, or
+    started a writer on the storage of an earlier revision.
     """
-    return not plan.depends_on_budget and snapshot.can_reuse_plan(planned_for)
+    if plan.depends_on_budget or not snapshot.can_reuse_plan(planned_for):
+        return False
+    tasks = (task for item in plan.decisions for task in (*item.created, *item.updated.values()))
+    revisions = {task.revision for task in tasks if task.is_wanted}
+    return not any(map(snapshot.previous_writers, revisions))
 
 
 def _has_new_volumes(old: object, task: Task) -> bool:
