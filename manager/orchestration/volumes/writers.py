@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping
 
-from skep.domain.base import NodeId
+from skep.domain.base import NodeId, replace
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.releases import list_on_trial
@@ -43,7 +43,22 @@ def previous_writers(view: View, service: Service, *, include_lost: bool = True)
     return [*replaced, *_find_writers(view, service, include_lost=include_lost)]
 
 
-def list_later_writers(view: View, service: Service, revision: int) -> list[Task]:
+def list_revision_writers(
+    view: View, service: Service, revision: int, *, include_lost: bool = True
+) -> list[Task]:
+    """Return `previous_writers` for a task of any revision of a service.
+
+    An earlier revision may mount storage that the service has given up. Its tasks then also wait
+    for the services that have taken over that storage.
+    """
+    spec = spec_of(view, service.id, revision) or service.spec
+    if spec.task.run.mounts == service.spec.task.run.mounts:
+        return previous_writers(view, service, include_lost=include_lost)
+    previous = previous_writers(view, replace(service, spec=spec), include_lost=include_lost)
+    return [*previous, *_list_later_writers(view, service, revision)]
+
+
+def _list_later_writers(view: View, service: Service, revision: int) -> list[Task]:
     """Return the tasks of the services that have taken over the storage of an earlier revision.
 
     A service counts once it has started. Until then, it waits for the tasks of that revision.

@@ -153,7 +153,7 @@ DATA = {
         "node removal", "alongside", _stub(nodes, "spec_of", None)
     ),
     "a renamed service waits for the old one": _during_replacement(
-        "rename", SECOND_WRITER, _stub(snapshot, "previous_writers", [])
+        "rename", SECOND_WRITER, _stub(snapshot, "list_revision_writers", [])
     ),
     "a renamed service inherits the data": _during_replacement(
         "rename", EMPTY_STORAGE, _inherit_nothing

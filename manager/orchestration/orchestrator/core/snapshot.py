@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from skep.domain.base import SECOND_NS, NodeId, TaskId, replace
+from skep.domain.base import SECOND_NS, NodeId, TaskId
 from skep.domain.devices import are_in_conflict
 from skep.domain.groups import owner_in
 from skep.domain.ingress import survives_drain
@@ -55,7 +55,7 @@ from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.rollback_order import awaits_restored_dependency
 from skep.manager.orchestration.services.stopped import find_blocker
 from skep.manager.orchestration.volumes.copies import why_must_keep
-from skep.manager.orchestration.volumes.writers import list_later_writers, previous_writers
+from skep.manager.orchestration.volumes.writers import list_revision_writers
 
 # Allowance for netproxies that have yet to apply the change and for workers that report late.
 STOP_MARGIN_NS = 30 * SECOND_NS
@@ -780,15 +780,7 @@ def read_snapshot(
             members[member.id] = read_snapshot(view, member, now_ns, new_id, silent_ns)
         return members[member.id]
 
-    @functools.cache
-    def writers(revision: int, *, include_lost: bool = True) -> list[Task]:
-        # A task of an earlier revision may mount storage that the service has given up.
-        spec = spec_of(view, service.id, revision) or service.spec
-        if spec.task.run.mounts == service.spec.task.run.mounts:
-            return previous_writers(view, service, include_lost=include_lost)
-        previous = previous_writers(view, replace(service, spec=spec), include_lost=include_lost)
-        return [*previous, *list_later_writers(view, service, revision)]
-
+    writers = functools.cache(functools.partial(list_revision_writers, view, service))
     return Snapshot(
         service=service,
         tasks=tasks,
