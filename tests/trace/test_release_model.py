@@ -43,6 +43,9 @@ MODEL_CORRECTIONS = (
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".
 REGRESSIONS = {
+    "a service's rollback undoes a deploy that was waiting while the service was restarted": (
+        "deploy api,web; restart web; promote api; roll_back_service web; roll_back api"
+    ),
     "a rollback skips a retried deploy that has been undone by hand": (
         "update db; deploy db,web crashing --keep; roll_back_service db; deploy_again db; "
         "roll_back_service db; roll_back db"

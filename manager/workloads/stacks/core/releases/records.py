@@ -11,10 +11,12 @@ from dataclasses import dataclass
 from skep.domain import stackstatus
 from skep.domain.base import replace
 from skep.domain.messages.control import ServiceView, StackView
+from skep.domain.revisions import is_same_definition
 from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState, as_paused
+from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.features import check_converted
 from skep.manager.database.store.core.tables import View
@@ -166,10 +168,13 @@ def forget(tx: Transaction, service: Service, restored: int) -> bool:
     Returns:
         Whether any change was dropped.
     """
+    rows = list_releases(tx, service.stack_id or "")
+    own = [release for release in rows if service.name in release.list_names()]
     undone = [
         release
-        for release in tx.releases_of(service.stack_id or "")
-        if release.number > restored and service.name in release.list_names()
+        for release in own
+        # A restart has a higher number than a deploy that was still waiting to change the service.
+        if release.number > restored or (release is own[0] and _is_reversed(release, service.spec))
         if release.kind is ReleaseKind.UPDATE or not release.is_open
     ]
     for release in undone:
@@ -183,6 +188,13 @@ def forget(tx: Transaction, service: Service, restored: int) -> bool:
                 rest = with_status(rest, failed="")  # Only the undone version has failed.
         (save if rest.changes else discard)(tx, rest)
     return bool(undone)
+
+
+def _is_reversed(release: Release, spec: ServiceSpec) -> bool:
+    """Return whether `spec` is the version that a release has replaced with another."""
+    [change] = (change for change in release.changes if change.name == spec.name)
+    old, new = (item and is_same_definition(item, spec) for item in (change.before, change.after))
+    return bool(old and not new)
 
 
 def _end_watch(release: Release) -> ReleaseWatch | None:
