@@ -39,6 +39,7 @@ MODEL_CORRECTIONS = (
     15002083,
     15004071,
     17001235,
+    20003444,
 )
 
 # Each step has an action, services, and optionally the flaw of the first service and "--keep".

@@ -127,7 +127,8 @@ class Model:
             # The stack file still lists a version that a user has withdrawn.
             is_useful = changes or any(r.is_withdrawn and r in self._open for r in undone)
             earlier = (r for r in self._history if r not in undone)
-            failed = {(r.failed, r.after[r.failed]) for r in earlier if r.failed in r.after}
+            changing = (r for r in earlier if r.before.get(r.failed) != r.after.get(r.failed))
+            failed = {(r.failed, r.after[r.failed]) for r in changing}
             if (
                 is_useful
                 and changes.isdisjoint(self.crashing - self._chosen)
