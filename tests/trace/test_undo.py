@@ -386,6 +386,24 @@ def test_rollback_skips_a_canary_that_a_docker_client_replaced(stage: Stage) -> 
     assert (serving(stage, "api"), history(stage)[0].restores) == (["1"], 1)
 
 
+@pytest.mark.parametrize("was_down", [False, True])
+def test_return_to_an_undone_release_of_an_earlier_version_can_be_undone(
+    stage: Stage, was_down: bool
+) -> None:
+    deploy(stage, web(1))
+    deploy(stage, web(2))
+    if was_down:
+        take_down(stage)
+    deploy(stage, web(1))
+    undone = stage.service("web").revision
+    roll_back(stage)
+    stage.roll_back("web", undone)
+    run(stage)
+    assert serving(stage, "web") == ["1"]
+    roll_back(stage)
+    assert serving(stage, "web") == ["2"]
+
+
 def test_service_rollback_never_restores_a_paused_update(stage: Stage) -> None:
     policy = UpdatePolicy(failure_action=FailureAction.PAUSE)
     stage.create(web(1, update=policy))

@@ -16,7 +16,6 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import ReleaseWatch, Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState, as_paused
-from skep.domain.spec.service import ServiceSpec
 from skep.domain.tasktext import Text
 from skep.manager.database.store.core.features import check_converted
 from skep.manager.database.store.core.tables import View
@@ -174,7 +173,8 @@ def forget(tx: Transaction, service: Service, restored: int) -> bool:
         release
         for release in own
         # A restart has a higher number than a deploy that was still waiting to change the service.
-        if release.number > restored or (release is own[0] and _is_reversed(release, service.spec))
+        if release.number > restored
+        or (release is own[0] and _is_reversed(tx, release, service, restored))
         if release.kind is ReleaseKind.UPDATE or not release.is_open
     ]
     for release in undone:
@@ -190,11 +190,14 @@ def forget(tx: Transaction, service: Service, restored: int) -> bool:
     return bool(undone)
 
 
-def _is_reversed(release: Release, spec: ServiceSpec) -> bool:
-    """Return whether `spec` is the version that a release has replaced with another."""
-    [change] = (change for change in release.changes if change.name == spec.name)
-    old, new = (item and is_same_definition(item, spec) for item in (change.before, change.after))
-    return bool(old and not new)
+def _is_reversed(view: View, release: Release, service: Service, restored: int) -> bool:
+    """Return whether a release has replaced the service's version only after `restored`."""
+    [change] = (change for change in release.changes if change.name == service.name)
+    first, spec = change.revision or 0, service.spec
+    rows = view.revisions_of(service.id)
+    kept = {row.number: row.spec for row in rows if first <= row.number <= restored}
+    is_kept = first in kept and all(is_same_definition(item, spec) for item in kept.values())
+    return is_kept and not (change.after and is_same_definition(change.after, spec))
 
 
 def _end_watch(release: Release) -> ReleaseWatch | None:
