@@ -119,6 +119,28 @@ def test_owner_allows_for_the_deadline_of_its_dependent(stage: Stage) -> None:
     assert status_of(stage, "vpn").state is UpdateState.COMPLETED
 
 
+@pytest.mark.parametrize("version", [1, 2], ids=["same dependent", "new dependent"])
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_deadline_starts_once_the_dependent_of_a_crashed_owner_has_stopped(
+    stage: Stage, version: int, is_stuck: bool
+) -> None:
+    policy = UpdatePolicy(healthy_deadline_ns=8 * SECOND_NS)
+    deploy(stage, vpn(update=policy), app(update=policy))
+    [old] = live(stage, "app")
+    stage.fail("vpn.1")
+    stage.deploy(shop(vpn(2, update=policy), app(version, update=policy)))
+    for _ in range(20):
+        stage.advance(1)
+        stage.work(lambda task, state: None if task.id == old.id else state)
+    assert status_of(stage, "vpn").state is UpdateState.UPDATING
+    stage.report(old, TaskState.SHUTDOWN)
+    run(stage, 4, stalled=["app"])
+    run(stage, 10, stalled=["app"] if is_stuck else [])
+    assert status_of(stage, "vpn").state.is_rollback == is_stuck
+    if not is_stuck:
+        assert (versions(stage, "vpn"), versions(stage, "app")) == ([2], [version])
+
+
 def test_failing_dependent_does_not_block_the_deploy_that_repairs_it(stage: Stage) -> None:
     deploy(stage, vpn(), app())
     stage.fail("app.1")

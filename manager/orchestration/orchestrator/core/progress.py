@@ -498,10 +498,10 @@ def _deadline_ns(snapshot: Snapshot, slot: Slot, status: UpdateStatus) -> int:
     since_ns = max(status.started_at_ns, _unavailable_since_ns(slot, status))
     since_ns = max(since_ns, *_list_waits_ns(snapshot, slot), _budget_wait_ns(snapshot, slot))
     is_waiting = current.node_id is not None and is_held_back(snapshot, slot)
-    tasks = snapshot.tasks_in_slot(slot.number)
-    removed = [task for task in tasks if task.desired_state is DesiredState.REMOVE]
-    for task in (*_with_former(snapshot, slot), *removed):
-        if task.revision != current.revision or task in removed:
+    # `slot` lacks the removed tasks, and those of other instances.
+    stopped = (task for task in snapshot.tasks_in_slot(slot.number) if not task.is_wanted)
+    for task in (*slot.tasks, *stopped):
+        if task.revision != current.revision or task.desired_state is DesiredState.REMOVE:
             since_ns = max(since_ns, task.finished_at_ns or 0)
         # Allow as much time for preparation as if the predecessor were stopping concurrently.
         is_retained = is_waiting and task.is_wanted and task is not current
@@ -527,10 +527,16 @@ def _unavailable_since_ns(slot: Slot, status: UpdateStatus) -> int:
 
 
 def _list_waits_ns(snapshot: Snapshot, slot: Slot) -> Iterator[int]:
-    """Yield until when a slot has waited for holds, its owners, its nodes and the pacing."""
+    """Yield until when a slot has waited for holds, its group, its nodes and the pacing."""
     current, members = slot.current, (snapshot, *snapshot.dependents.values())
     yield from (member.service.hold_ended_at_ns for member in members)
     yield from (owner.healthy_at_ns or 0 for owner in snapshot.list_owners(current))
+    # An earlier owner that has crashed may have left dependents that are still stopping.
+    for member in snapshot.dependents.values() if current.healthy_at_ns is not None else ():
+        for old in member.tasks_in_slot(slot.number):
+            if old.created_at_ns < current.created_at_ns and not old.is_wanted:
+                stopped_by_ns = min(snapshot.now_ns, old.updated_at_ns + member.stop_bound_ns(old))
+                yield stopped_by_ns if member.is_stopping(old) else old.finished_at_ns or 0
     needs_report = current.healthy_at_ns is None or current.status.is_health_unknown
     if needs_report:
         nodes = (snapshot.nodes.get(task.node_id) for task in slot.chain if task.node_id)
