@@ -342,7 +342,8 @@ class Operator:
     async def _has_abandoned_slot(self, caller: Caller, view: ServiceView) -> bool:
         """Return whether a slot in which the update failed has settled on the previous release.
 
-        If its old task is evicted, a failed slot gives up the new one, so that it keeps serving.
+        If its old task is evicted, or exits before its turn, a failed slot gives up the new one, so
+        that it keeps serving.
         """
         service = view.service
         if view.is_converged or service.update is None or not service.update.failed_slots:
@@ -352,8 +353,7 @@ class Operator:
         )
         wanted = [task for task in listed.tasks if task.is_wanted]
         updated = {task.slot for task in wanted if task.revision == service.task_revision}
-        finished_at_ns = service.update.finished_at_ns or 0
-        moved = {task.slot for task in wanted if task.created_at_ns >= finished_at_ns}
+        moved = {task.slot for task in wanted if task.created_at_ns >= service.update.started_at_ns}
         return not (moved - updated).isdisjoint(service.update.failed_slots)
 
     async def _replace_bad_release(self, caller: Caller, view: ServiceView) -> None:
