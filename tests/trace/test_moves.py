@@ -12,7 +12,7 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.service import Placement, ServiceMode
+from skep.domain.spec.service import Placement, ServiceMode, ServiceSpec
 from skep.errors import CallError
 from skep.manager.api.control.core.lifecycle import stop_stack
 from skep.manager.workloads.nodes.core.nodes import delete_node
@@ -70,6 +70,23 @@ def test_a_new_replica_stays_off_the_incomplete_copy(stage: Stage) -> None:
     run_until(stage, OperationPhase.COPYING)
     deploy(stage, db(1, replicas=4, update=START_FIRST))
     assert "n2" not in nodes(stage)
+
+
+def test_a_move_does_not_replace_files_that_a_leaving_task_still_uses(stage: Stage) -> None:
+    def cache(node: str) -> ServiceSpec:
+        placement = Placement(constraints=(f"node.id=={node}",))
+        return db(1, "cache", mounts=(replace(DATA, is_movable=True),), placement=placement)
+
+    stage.register("n3")
+    deploy(stage, db(1), cache("n2"))
+    stage.update(cache("n3"))
+    stage.settle()
+    with pytest.raises(CallError, match=r"cache\.1 still uses volume data on node n2"):
+        start(stage, source="n1")
+    run(stage)
+    start(stage, source="n1")
+    run_until(stage)
+    assert nodes(stage) == {"n2"}
 
 
 @pytest.mark.parametrize(

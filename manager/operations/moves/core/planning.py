@@ -176,6 +176,9 @@ def _find_data_conflict(view: View, move: VolumeMove, volume: Volume, target: No
     if locations := locations_on(volume, target.id):
         user = f"{locations[0].service_name}.{locations[0].slot}"
         return f"{user} has separate data in volume {name} on node {target.name}"
+    # A slot that does not follow its data is no longer listed there while its old task stops.
+    if users := [task for task in find_users(view, volume, target.id) if task.node_id]:
+        return f"{users[0].name} still uses volume {name} on node {target.name}; try again"
     for lost in volume.ledger.losses:
         if lost.is_on(target.id):
             return f"{describe_lost(name, lost)}; recover that copy first"
