@@ -1,4 +1,4 @@
-"""The parts of `skep run` that involve jobs and dependencies."""
+"""The parts of `skep run` and `skep up` that involve jobs and dependencies."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ from skep.cli.views.loglines import LogFormatter
 from skep.client import Cluster
 from skep.domain.messages.control import RunJobResponse, ServiceView
 from skep.domain.rows.objects import Task
+from skep.domain.rows.problems import Phase
+from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.modes import manual_run_error
 from skep.domain.spec.order import Condition, Dependency, DependencyGraph, optional_dependencies
 from skep.explain.conditions import describe_delay
 from skep.explain.text import printable
+from skep.listing.tasks import drop_replaced
 
 POLL_INTERVAL_S = 0.2
 # A run that starts within this time prints nothing but its own output.
@@ -109,6 +112,20 @@ async def start(cluster: Cluster, ref: str) -> RunJobResponse:
 async def follow(cluster: Cluster, started: RunJobResponse) -> int:
     """Print the logs of a run until it finishes, and return its exit code."""
     return get_exit_code(started.name, await _finish(cluster, started, show_logs=True))
+
+
+async def print_completed(cluster: Cluster, views: Sequence[ServiceView]) -> None:
+    """Print the output of the services that have run to completion, as an attached `up` does."""
+    for view in views:
+        if view.phase is not Phase.COMPLETED or view.service.spec.schedule is not None:
+            continue
+        tasks = drop_replaced(await cluster.tasks.list(service=view.service.id, all=True))
+        printer = Printer(LogFormatter(raw=True, timestamps=False, no_trunc=False), follow=False)
+        if ids := [task.id for task in tasks if task.status.state is TaskState.COMPLETE]:
+            async with aclosing(cluster.logs(tasks=ids)) as events:
+                async for event in events:
+                    printer.add(event)
+        printer.finish()
 
 
 def get_exit_code(name: str, run: Run) -> int:

@@ -106,7 +106,13 @@ def deploy(options: StackDeployOptions) -> None:
             )
             await build_only(cluster, stack, quiet=options.quiet)
             return
-        print_urls(await deploy_and_wait(cluster, stack, options, sources))
+        view = await deploy_and_wait(cluster, stack, options, sources)
+        if options.attach and options.services:
+            from skep.cli.commands.job_run import print_completed
+
+            named = [f"{stack.spec.name}_{key}" for key in options.services]
+            await print_completed(cluster, view.select(named))
+        print_urls(view)
 
     session.run(options, script)
 

@@ -192,6 +192,7 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
     dry_run: bool = False
     quiet_build: bool = False
     no_color: bool = False
+    attach: bool = False
 
 
 def _add_stack_deploy_flags(deploy: Parser) -> None:

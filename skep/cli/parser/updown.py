@@ -44,8 +44,9 @@ def up(up: Parser) -> None:
     up.add_argument("--quiet-pull", action="store_true", dest="quiet", help=text)
     wait_timeout(up, "the update policies")
     up.set_defaults(detach=False, is_up=True)
-    text = "no effect: the command always waits for the result, and never follows logs"
-    up.accept("-d --detach --wait --no-log-prefix --timestamps --menu=false", text)
+    text = "do not print the output of named services that complete; the command always waits"
+    up.add_argument("-d", "--detach", "--wait", action="store_false", dest="attach", help=text)
+    up.accept("--no-log-prefix --timestamps --menu=false", "no effect: logs are never followed")
     up.accept("--no-attach", "no effect, for the same reason", value="SERVICE")
     text = "forget the flags of the last 'skep build'; services with 'build' are always built"
     up.add_argument("--build", action="store_true", dest="rebuild", help=text)
@@ -66,7 +67,7 @@ def up(up: Parser) -> None:
 def create(command: Parser) -> None:
     """Add the options of `skep create`, which is `skep up --no-start`."""
     up(command)
-    command.set_defaults(no_start=True)
+    command.set_defaults(no_start=True, attach=False)
 
 
 def down(down: Parser) -> None:

@@ -17,6 +17,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import AnonymousMount, Network, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
 from tests.support.inprocess import ADDRESSES
+from tests.support.inprocess import Exit as TaskExit
 from tests.support.inprocess.shell import Shell, Terminal
 from tests.support.ledger import build_ledger, lost_with
 
@@ -65,6 +66,15 @@ def test_up_waits_for_the_verdict(
     assert project.skep(line) == 0
     assert "updated web" in project.err
     assert "is rolling out" not in project.err
+
+
+@pytest.mark.parametrize("policy", ["", "restart: 'no'", "deploy: {mode: replicated-job}"])
+def test_up_prints_the_output_of_a_named_service_that_completes(shell: Shell, policy: str) -> None:
+    path = shell.file(f"{{name: shop, services: {{keys: {{image: keys, {policy}}}}}}}")
+    for flags, output in (("", "first"), ("", "second"), ("-d", "third")):
+        shell.cluster.agents.script("shop_keys", TaskExit(output=[output]))
+        assert shell.skep(f"up -f {path} {flags} keys") == 0, shell.err
+        assert shell.out == ("" if flags else f"{output}\n")
 
 
 @pytest.mark.parametrize(
