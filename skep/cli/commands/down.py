@@ -143,7 +143,7 @@ async def _take_down(
     if options.rmi:
         keys = options.services or [key for key in project.services if project.is_enabled(key)]
         built = {*names, *(f"{project.name}_{key}" for key in keys)}
-        await _remove_built_images(cluster, project.name, built, contextfile.cluster_flags(options))
+        await _remove_built_images(cluster, project.name, built)
     if forgets:
         output.note(
             "the next 'skep up' pulls the images again; nodes delete them once they are unused"
@@ -157,9 +157,7 @@ async def _list_runs(cluster: Cluster, stack: str) -> list[Service]:
     return [row for row in rows if labeled_stack(row.spec.labels) == stack]
 
 
-async def _remove_built_images(
-    cluster: Cluster, stack: str, services: Collection[str], flags: str
-) -> None:
+async def _remove_built_images(cluster: Cluster, stack: str, services: Collection[str]) -> None:
     """Delete the images that were built for services, and forget the flags of their builds."""
     from skep.cli.files import build_settings
 
@@ -175,8 +173,7 @@ async def _remove_built_images(
     if kept:
         output.note(
             f"kept the images of {join_names(sorted(kept))} that a rollback or another service "
-            f"needs; to delete them too, run 'skep stack rm {stack}{flags}' and "
-            f"'skep image prune{flags}'"
+            "needs"
         )
 
 
