@@ -221,6 +221,8 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
         yield "the new storage would need a confirmation or --accept-new-storage"
     if not response.is_changed:
         yield "nothing would change"
+    elif all(service.change is PlannedChange.NONE for service in response.services):
+        yield "no service would change, but the stack would, such as its dependencies or its state"
 
 
 _FIELDS: Fields[PlannedService] = (

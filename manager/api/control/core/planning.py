@@ -117,10 +117,23 @@ def plan_stack(
         evidence_notes=response.evidence_notes,
         mounts=response.mounts,
         approval=PlanApproval(token=token, services=approvals.list_changed(response)),
-        is_changed=any(old != after for old, after in written if isinstance(after, Stack))
+        is_changed=_changes_stack(old, response.stack)
         or any(item.change is not PlannedChange.NONE for item in services),
     )
     return _with_rollback(tx, old, deploy, plan) if old and deploy.rollback else plan
+
+
+def _changes_stack(old: Stack | None, new: Stack) -> bool:
+    """Return whether a deploy adds a revision, ends a pause, or extends a preview's lifetime.
+
+    Other writes are only records, such as that a deploy has accepted an automatic rollback.
+    """
+
+    def identify(stack: Stack) -> object:
+        is_paused = stack.update is not None and stack.update.state.is_paused
+        return stack.revision, is_paused, stack.expires_at_ns
+
+    return old is None or identify(old) != identify(new)
 
 
 def _with_rollback(
