@@ -98,6 +98,7 @@ class ProjectRun:
 
     async def start(self, spec: OneOffSpec) -> str:
         """Start the run, and return its ID. Raises Failure."""
+        spec = replace(spec, added_targets=self._override.targets)
         request = StartOneOffRequest(
             request_id="", ref=self._name, spec=spec, attach=not self._options.detach
         )

@@ -20,7 +20,9 @@ class Override(NamedTuple):
     text: str = ""
     """The override file, or "" if there are no such flags."""
     local_paths: tuple[str, ...] = ()
-    """The paths on this machine that the run must use in place, because it may write to them."""
+    """The paths on this machine that the run must use in place."""
+    targets: tuple[str, ...] = ()
+    """The paths in the task at which -v mounts a volume or a path."""
 
 
 def build_override(sources: Sources, name: str, lists: Mapping[str, Sequence[str]]) -> Override:
@@ -42,48 +44,54 @@ def build_override(sources: Sources, name: str, lists: Mapping[str, Sequence[str
     document = {section: {name: service}, "volumes": mounts.volumes}
     # The shell has already expanded the variables.
     text = json.dumps(document, ensure_ascii=False).replace("$", "$$")
-    return Override(text, tuple(mounts.local_paths))
+    return Override(text, tuple(mounts.local_paths), tuple(mounts.targets))
 
 
 class _Mounts:
-    """Converts the values of -v to entries of a service's `volumes`."""
+    """Converts the values of -v to entries of a service's `volumes`.
+
+    A path is always one of this machine, and never a node's path of the same name.
+    """
 
     def __init__(self, directory: str, outline: Outline) -> None:
         self._directory, self._outline = directory, outline
         self.volumes: dict[str, object] = {}
         self.local_paths: list[str] = []
+        self.targets: list[str] = []
 
     def convert(self, text: str) -> object:
         source, _, rest = text.partition(":")
         target, _, flags = rest.partition(":")
         if not (source and target.startswith("/")):
             return text  # An anonymous volume, or an error that the parser reports.
+        self.targets.append(target)
         if not source.startswith(("/", ".", "~")):
             if source not in self._outline.volumes:
                 self.volumes[source] = {"name": source}
             return text
-        path, is_read_only = (
-            Path(os.path.abspath(os.path.expanduser(source))),
-            "ro" in flags.split(","),
-        )
-        is_in_project = path.is_relative_to(self._directory)
+        path, is_read_only = self._locate(source), "ro" in flags.split(",")
         is_mounted = any(map(path.is_relative_to, self._outline.project_sources))
-        if is_mounted or (is_in_project and is_read_only):
+        if is_mounted or (is_read_only and path.is_relative_to(self._directory)):
             return f"./{os.path.relpath(path, self._directory)}:{rest}"
-        # A volume in place of this path would keep the run's output from the user.
-        is_local = is_in_project or source.startswith(".") or path.is_relative_to(Path.home())
-        if is_local and not is_read_only:
-            self.local_paths.append(str(path))
-            try:
-                if not os.path.lexists(path):
-                    path.mkdir(parents=True)
-            except OSError as error:
-                raise Failure(f"cannot create {source}: {error.strerror}") from None
+        self.local_paths.append(str(path))
+        try:
+            if not os.path.lexists(path):
+                path.mkdir(parents=True)
+        except OSError as error:
+            raise Failure(f"cannot create {source}: {error.strerror}") from None
         return {
             "type": "bind",
             "source": str(path),
             "target": target,
             "read_only": is_read_only,
-            "bind": {"create_host_path": not is_local},
+            "bind": {"create_host_path": False},
             "x-movable": True,
         }
+
+    def _locate(self, source: str) -> Path:
+        """Return an absolute path. `$(pwd)` may reach the project through a symbolic link."""
+        path = Path(os.path.abspath(os.path.expanduser(source)))
+        for parent in (*reversed(path.parents), path):
+            if os.path.realpath(parent) == os.path.realpath(self._directory):
+                return self._directory / path.relative_to(parent)
+        return path

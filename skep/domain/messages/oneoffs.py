@@ -25,6 +25,10 @@ class OneOffSpec(Struct, frozen=True, kw_only=True):
     """Whether the command gets a terminal. Requires an attached client."""
     has_input: bool = False
     """Whether the command reads stdin from the client. Requires an attached client."""
+    added_targets: tuple[str, ...] = ()
+    """For `DeployStackRequest.run`, the targets of the mounts that only the run has. Their storage
+    does not count as the service's data.
+    """
 
 
 class StartOneOffRequest(Struct, frozen=True, kw_only=True):

@@ -40,3 +40,5 @@ class OneOff(Struct, frozen=True, kw_only=True):
     """Set if a restore created the run. The restore, not the scheduler, manages its storage."""
     watched_revision: int = 0
     """If set, the autoscaler reads the queue of this revision of a sleeping service in the run."""
+    added_targets: tuple[str, ...] = ()
+    """The normalized targets of the mounts that the run has added to its service's."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from skep.domain.base import pairs, replace
@@ -265,16 +267,65 @@ def test_deployer_cannot_reach_further_with_a_run(shop: Shell, keys: str, top: s
     assert [row.name for row in shop.cluster.all(Service)] == ["bank_db"]
 
 
-@pytest.mark.parametrize("source", ["~/backups", "{home}/backups"])
-def test_run_does_not_write_to_the_home_directory_of_another_machine(
-    shop: Shell,
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path_factory: pytest.TempPathFactory,
-    source: str,
+@pytest.mark.parametrize("flags", ["", ":ro"])
+@pytest.mark.parametrize("source", ["~/backups", "{other}/backups", "../{other.name}"])
+def test_run_never_gets_the_directory_of_another_machine(
+    shop: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, source: str, flags: str
 ) -> None:
-    monkeypatch.setenv("HOME", str(home := tmp_path_factory.mktemp("home")))
-    error = fail(shop, f"run -d -v {source.format(home=home)}:/backup tool sh")
+    (project := tmp_path / "project").mkdir()
+    (other := tmp_path / "other").mkdir()
+    (project / "compose.yaml").write_text(STACK)
+    monkeypatch.chdir(project)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    error = fail(shop, f"run -d -v {source.format(other=other)}:/backup{flags} tool sh")
     assert "only if an admin starts it on a node" in error
+
+
+def test_run_finds_a_services_files_through_a_link_to_the_project(
+    shop: Shell, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    (link := tmp_path_factory.mktemp("links") / "current").symlink_to(shop.directory)
+    edit(shop, STACK.replace("media:/media", "./media:/media"))
+    _, run = start(shop, f"-v {link}/media:/x web sh")
+    own, added = run.mounts
+    assert (added.kind, added.source) == (own.kind, own.source)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ("{run}",),
+        ("up", "{run}", "down -y"),
+        ("up", "{run}", "stack rm --volumes --force shop"),
+    ],
+)
+def test_volume_of_a_flag_is_not_the_services_data(shop: Shell, lines: tuple[str, ...]) -> None:
+    for line in lines:
+        succeed(shop, line.format(run="run -d -v bk:/backup web sh"))
+    shop.cluster.advance(30.0)
+    succeed(shop, "up")
+    assert "will start without" not in shop.err
+    (volume,) = (row for row in shop.cluster.all(Volume) if row.name == "bk")
+    (place,) = volume.ledger.bound
+    assert (volume.stack, place.service_name) == ("shop", "")
+    assert start(shop, "-v bk:/backup tool sh")[0].node_id == place.node_id
+
+
+@pytest.mark.parametrize("target", ["/media", "/media/backup/"])
+def test_volume_of_a_flag_may_hide_the_services_data(shop: Shell, target: str) -> None:
+    succeed(shop, "up")
+    start(shop, f"-v bk:{target} web sh")
+    assert "will start without" not in shop.err
+    edit(shop, STACK.replace("media:/", "other:/").replace("media: ", "other: "))
+    assert "--accept-new-storage" in fail(shop, "run -d -v bk:/x web sh")
+
+
+def test_service_finds_what_a_run_has_restored_into_its_volume(shop: Shell) -> None:
+    start(shop, "tool sh")
+    task, _ = start(shop, "-v data:/x tool sh")
+    succeed(shop, "--profile tools up")
+    assert "will start without" not in shop.err
+    assert shop.cluster.task("shop_db.1").node_id == task.node_id
 
 
 def test_run_warns_if_the_files_lack_services_of_the_stack(shop: Shell) -> None:

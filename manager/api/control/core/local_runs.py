@@ -18,6 +18,7 @@ from skep.domain.revisions import by_name
 from skep.domain.rows.objects import Network, Volume
 from skep.domain.rows.stacks import HostPath, Stack
 from skep.domain.spec.service import StackSpec
+from skep.domain.storage import normalize_path
 from skep.errors import invalid_field
 from skep.explain.text import printable
 from skep.manager.database.rpc.errors import failed_precondition
@@ -55,8 +56,9 @@ def pin_to_client(request: DeployStackRequest, survey: PathSurvey) -> DeployStac
         nodes = {id_ for id_ in nodes if identity and survey.status(id_, path).identity == identity}
         if not nodes:
             raise failed_precondition(
-                f"a run can write to {printable(path[:200])} only if an admin starts it on a node; "
-                "otherwise, add ':ro' for a copy, and write to stdout"
+                f"a run can mount {printable(path[:200])} of this machine only if an admin starts "
+                "it on a node; otherwise, write to stdout, and read a path in the project with "
+                "':ro'; for a path on the node, add it to the service's 'volumes'"
             )
     # The nodes of a local cluster all have the files.
     if not request.run_paths or len(nodes) > 1:
@@ -66,6 +68,13 @@ def pin_to_client(request: DeployStackRequest, survey: PathSurvey) -> DeployStac
     constraints = (*spec.task.placement.constraints, f"node.id == {min(nodes)}")
     specs[spec.name] = with_value(spec, "task.placement.constraints", constraints)
     return replace(request, spec=replace(request.spec, services=tuple(specs.values())))
+
+
+def find_added_targets(request: DeployStackRequest) -> frozenset[tuple[str, str]]:
+    """Return the service and target of each mount that only the request's run has."""
+    if (run := request.run) is None:
+        return frozenset()
+    return frozenset((run.ref, normalize_path(target)) for target in run.spec.added_targets)
 
 
 def start(

@@ -218,6 +218,7 @@ class _Deploy:
             project=project,
             is_rollback=request.rollback,
             is_dry_run=is_plan,
+            added_targets=local_runs.find_added_targets(request),
         )
 
     def write_stack(self) -> Stack:

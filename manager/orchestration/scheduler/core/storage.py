@@ -60,6 +60,8 @@ class ServiceStorage:
     group: StorageGroup | None
     view: View
     mates: frozenset[str]
+    added_targets: tuple[str, ...] = ()
+    """See `OneOff.added_targets`."""
 
     def add_to(self, requirements: TaskRequirements) -> TaskRequirements:
         """Return the requirements with the storage of the task's slot added."""
@@ -100,6 +102,7 @@ class ServiceStorage:
                     is_common=is_common,
                     is_read_only=not storage.is_writable,
                     name_on=name_on,
+                    is_added=normalize_path(storage.mount.target) in self.added_targets,
                 )
 
     def _name(self, storage: Storage, task: Task, node: Node | None = None) -> str:
@@ -192,13 +195,13 @@ class StorageReader:
             group,
             self._view,
             frozenset(mate.name for mate in mates),
+            one_off.added_targets if one_off else (),
         )
 
     def _stand_in(self, run: Service, spec: ServiceSpec) -> tuple[Service, ServiceSpec]:
         """Return the service that a run stands in for, and its spec with the run's task."""
         assert run.one_off is not None, run.id
         origin = find_origin(self._view, run)
-        own = () if origin is None else origin.spec.task.run.mounts
         if origin is None:
             name, stack = run.one_off.origin.service_name, stack_name(self._view, run)
             row = self._view.named(Stack, stack)
@@ -208,7 +211,8 @@ class StorageReader:
         mounts = tuple(
             mount
             for mount in spec.task.run.mounts
-            if mount in own or not (mount.kind is MountKind.BIND and mount.is_movable)
+            if mount.kind is not MountKind.BIND
+            or normalize_path(mount.target) not in run.one_off.added_targets
         )
         # A run mounts retained volumes by name.
         task = replace(spec.task, run=replace(spec.task.run, mounts=mounts), scratch_volumes=True)
@@ -298,13 +302,14 @@ def store_bindings(
 
 
 def _find_user(view: View, name: str, volume: str) -> Service | None:
-    """Return the service with a name or, if it is not deployed, its run that mounts a volume."""
+    """Return the service with a name or, if there is none, the run that mounts a volume."""
     if service := view.named(Service, name):
         return service
     runs = (
         row
         for row in view.all(Service)
-        if row.one_off and row.one_off.origin.service_name == name
+        if row.one_off and row.one_off.finished_at_ns is None
+        if name in ("", row.one_off.origin.service_name)
         if any(may_be_named(storage.name, volume) for storage in storage_of(row.spec))
     )
     return next(runs, None)

@@ -37,6 +37,8 @@ class VolumeUse(Struct, frozen=True):
     """For a node-dependent source, returns the expanded name for a given node. In that case, `name`
     is the name that the slot has previously used, or else the template.
     """
+    is_added: bool = False
+    """Whether only a run mounts it, so that it must not be bound to the run's service."""
 
 
 class StorageGroup(Struct, frozen=True):

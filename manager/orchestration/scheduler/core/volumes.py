@@ -239,7 +239,12 @@ class VolumeLocations:
                 return place.service_name == task.service_name
             return belongs_to_slot(place, task)
 
-        local = (place for place in self._live_places(volume.name) if place.node_id == node.id)
+        local = [place for place in self._live_places(volume.name) if place.node_id == node.id]
+        if use.is_added:
+            if any(use.is_read_only or not place.is_read_only for place in local):
+                return volume
+            binding = Binding(service_name="", slot=0, is_read_only=use.is_read_only)
+            return ledger.bind(volume, binding, node.id, requirements.spec.engine)
         has_written = any(is_own(place) and not place.is_read_only for place in local)
         is_network = use.kind is StorageKind.BIND and (
             filesystem_of(node, volume.name) is Filesystem.NETWORK

@@ -22,7 +22,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ENGINES, ServiceSpec
-from skep.domain.storage import StorageKind
+from skep.domain.storage import StorageKind, normalize_path
 from skep.explain.text import join_names, printable
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
@@ -76,6 +76,8 @@ class Change:
     external: Collection[str] = ()
     """The volumes that must already exist."""
     is_rollback: bool = False
+    added_targets: Collection[tuple[str, str]] = ()
+    """See `StorageChange.added_targets`."""
 
 
 def adopt_volumes(
@@ -257,9 +259,12 @@ class _Adopter:
 
     def _record(self, spec: ServiceSpec, assignments: Sequence[Assignment]) -> None:
         nodes: dict[str, list[NodeId]] = {}
+        mounts, targets = spec.task.run.mounts, self._change.added_targets
+        added = {m.source for m in mounts if (spec.name, normalize_path(m.target)) in targets}
         for item in assignments:
             row = with_reported_backing(self._ensure_row(item.copy.name), item.copy, (spec,))
-            self._tx.update(ledger.adopt(row, item.node_id, item.copy, spec.name, item.slot))
+            user, slot = ("", 0) if row.name in added else (spec.name, item.slot)
+            self._tx.update(ledger.adopt(row, item.node_id, item.copy, user, slot))
             nodes.setdefault(row.name, []).append(item.node_id)
         is_pinned = spec.mode.is_counted and any(item.slot is not None for item in assignments)
         self.notes += (

@@ -90,6 +90,8 @@ class StorageChange:
     """Set for a deploy or a rollback of a stack."""
     is_rollback: bool = False
     is_dry_run: bool = False
+    added_targets: Collection[tuple[str, str]] = ()
+    """For a run, the service and normalized target of each mount that the service does not get."""
 
 
 @dataclass
@@ -135,6 +137,7 @@ def plan_storage(tx: Transaction, change: StorageChange) -> StoragePlan:
     previous = find_previous(tx, change.stack, specs, change.removed)
     comparer = _MountComparer(tx, specs, change.survey)
     mounts = (item for spec in specs for item in comparer.compare(previous.get(spec.name), spec))
+    mounts = (item for item in mounts if (item.spec.name, item.target) not in change.added_targets)
     plan = StoragePlan(change, [], [])
     for item in sorted(mounts, key=lambda item: not item.is_needed)[:_NOTICES_LIMIT]:
         of_members = any(item.spec.has_members or _had_members(row) for row in item.volumes)
@@ -209,7 +212,9 @@ def _claim_storage(
         tx, before, adoption.authorize, removed=change.removed, is_rollback=change.is_rollback
     )
     external = project.files.spec.external_volumes if project and not change.is_rollback else ()
-    claims = adoption.Change(change.stack, specs, frozenset(external), change.is_rollback)
+    claims = adoption.Change(
+        change.stack, specs, frozenset(external), change.is_rollback, change.added_targets
+    )
     plan.path_notes = adoption.adopt_volumes(tx, claims, change.survey, new_id)
     if project and stack:
         plan.path_notes += project.host_paths.apply(stack)

@@ -142,7 +142,12 @@ def _create(  # noqa: PLR0913 - two are options
         name=name,
         spec=_build_spec(parent.spec, name, run, stack_name(tx, parent)),
         job=JobStatus(),
-        one_off=OneOff(origin=origin, author=author_of(tx), excludes_service=excludes_service),
+        one_off=OneOff(
+            origin=origin,
+            author=author_of(tx),
+            excludes_service=excludes_service,
+            added_targets=() if trial is None else list_added_targets(request, parent.spec),
+        ),
     )
     if is_recorded:
         _trim_history(tx, parent)
@@ -151,6 +156,12 @@ def _create(  # noqa: PLR0913 - two are options
     tx.create(_build_revision(trial or tx, service, parent))
     tx.create(task)
     return OneOffView(service=service, task=task)
+
+
+def list_added_targets(request: StartOneOffRequest, spec: ServiceSpec) -> tuple[str, ...]:
+    """Return the normalized targets of the mounts in `spec` that only the run has."""
+    added = set(map(normalize_path, request.spec.added_targets))
+    return tuple(sorted(added & {normalize_path(mount.target) for mount in spec.task.run.mounts}))
 
 
 def get_one_off(view: View, ref: str) -> OneOffView:
