@@ -63,7 +63,8 @@ def follow(options: FollowOptions) -> None:
         if options.detach:
             output.note(f"commit {source.confirmed_commit[:12]} is not deployed yet")
         else:
-            await _wait(cluster, source, options.timeout)
+            notes = planned.plan.image_notes if planned.plan else ()
+            await _wait(cluster, source, options.timeout, notes)
 
     session.run(options, script)
 
@@ -175,7 +176,9 @@ async def _confirm(
         )
 
 
-async def _wait(cluster: Cluster, source: GitSource, timeout_s: float | None) -> None:
+async def _wait(
+    cluster: Cluster, source: GitSource, timeout_s: float | None, image_notes: tuple[str, ...]
+) -> None:
     """Wait for the leader's deploy and its rollout, and print them as `skep up` does."""
     started_at = cluster.clock.now()
     try:
@@ -187,7 +190,9 @@ async def _wait(cluster: Cluster, source: GitSource, timeout_s: float | None) ->
     if attempt.commit != source.confirmed_commit:
         output.warn(f"commit {attempt.commit[:12]} has been pushed since, and is deployed instead")
     stack = (await cluster.stacks.status(source.id, revision=attempt.revision)).stack
-    deploy = DeployStackResponse(stack=replace(stack, revision=attempt.revision or stack.revision))
+    deploy = DeployStackResponse(
+        stack=replace(stack, revision=attempt.revision or stack.revision), image_notes=image_notes
+    )
     if attempt.state is AttemptState.DEPLOYED and stack.update is not None:
         changes = [change for change in stack.update.services if not change.is_restarted]
         deploy = replace(

@@ -178,6 +178,8 @@ def test_the_advice_for_a_moved_tag_keeps_the_stack_following(shop: Following) -
     shop.wait_for("following")
     before = shop.cluster.service("shop_web").spec
     assert "in a clone, and then 'skep stack follow shop'" in reveal(shop.attempt.warnings)
+    assert shop.shell.skep("stack follow shop --yes") == 0, shop.shell.err
+    assert "its images may be outdated" in shop.shell.out + shop.shell.err
     assert shop.shell.skep(f"pull -p shop -f {shop.shell.file(text)}") == 0, shop.shell.err
     assert shop.shell.skep("stack follow shop --yes") == 0, shop.shell.err
     shop.wait_for("following")
