@@ -12,6 +12,7 @@ KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and w
 SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
 UNKNOWN_COPY = "requires an engine on each node: tests/compose/test_existing_volumes.py has them"
 DATA_ROOT = "requires an engine on each node: tests/backups/test_missing_volumes.py moves its root"
+CONFLICTS = "requires files that differ: tests/compose/test_edited_files.py uses these flags"
 GITOPS = "`make test SUITE=gitops` covers it"
 
 EXAMPLE = "an illustration that requires containers: tests/unit/test_documents.py validates it"
@@ -36,6 +37,7 @@ LEFT_OUT = {
     ("volumes.md", "skep volume recover shop_data --existing --node w2"): UNKNOWN_COPY,
     ("volumes.md", "skep start db"): UNKNOWN_COPY,
     ("volumes.md", "skep volume rm shop_data *"): UNKNOWN_COPY,
+    ("volumes.md", "skep up --use-*"): CONFLICTS,
     ("volumes.md", "systemctl *"): DATA_ROOT,
     ("volumes.md", "rsync *"): DATA_ROOT,
     ("service-logs.md", "name: shop*"): "requires rsyslog: tests/recipes/test_log_store.py has it",

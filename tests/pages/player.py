@@ -103,10 +103,15 @@ class Player:
         for name, content in self._scene.files.items():
             self._shell.write(name, content)
         self.prepare(self._scene.first)
+        steps = [
+            step
+            for step in steps
+            if not (isinstance(step, text.Command) and self._is_left_out(step.text))
+        ]
         for number, step in enumerate(steps, 1):
             if isinstance(step, text.StackFile):
                 self._save(step, is_deployed=not deploys(steps[number:]))
-            elif isinstance(step, text.Command) and not self._is_left_out(step.text):
+            elif isinstance(step, text.Command):
                 self._run(step)
         self.prepare(self._scene.last)
 

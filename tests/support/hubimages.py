@@ -75,6 +75,7 @@ def images(*, with_gitea: bool = False) -> dict[str, Image]:
         "library/traefik:v3.7": _traefik(common),
         "library/caddy:2": _caddy(common),
         "prom/prometheus:latest": _prometheus(common),
+        "grafana/grafana:latest": app,  # A deploy requires an image, but Debian has no Grafana.
         **{f"{name}:{tag}": app for name in OWN for tag in ("4", "5")},
     }
     if with_gitea:
