@@ -73,7 +73,7 @@ def test_data_is_carried_to_another_engine(machines: Cluster) -> None:
     shell(project, "echo saved > /srv/data/file")
     declare(project, "data:/srv/data", volumes={"data": {}}, **process)
     message = project.skep("deploy", codes=FAILED)
-    project.skep(*find_command(message, "service scale"))
+    project.skep(*find_command(message, "scale"))
     project.skep(*find_command(message, "volume export"))
     declare(project, "new:/srv/data", volumes={"new": {}}, **process)
     project.skep("deploy", "--accept-new-storage")
