@@ -106,6 +106,28 @@ def is_loopback(host: str) -> bool:
     return ipaddress.ip_address(host).is_loopback
 
 
+# Python does not count the ranges for documentation as global, but they stand for public addresses.
+_PRIVATE_NETWORKS = (
+    "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 "
+    "198.18.0.0/15 fc00::/7 fe80::/10 ::1/128"
+)
+
+
+@lru_cache(maxsize=16_384)
+def is_public(address: str) -> bool:
+    """Return whether an IP address is outside the ranges that are reserved for private networks.
+
+    The wildcards 0.0.0.0 and :: are public, because they include a machine's public addresses.
+
+    Raises:
+        ValueError: The text is not an IP address.
+    """
+    ip = ipaddress.ip_address(address)
+    if isinstance(ip, ipaddress.IPv6Address):
+        ip = ip.ipv4_mapped or ip
+    return not any(ip in ipaddress.ip_network(text) for text in _PRIVATE_NETWORKS.split())
+
+
 def is_unrestricted(address: str) -> bool:
     """Return whether an address is safe to connect to on behalf of any user.
 

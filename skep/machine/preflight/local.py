@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, PORTS, Addresses, Layout
 from skep.domain import mesh
-from skep.domain.address import DOCKER_PORT, IMAGES_PORT, WEB_UI_PORT, is_plain_ip
+from skep.domain.address import DOCKER_PORT, IMAGES_PORT, WEB_UI_PORT, is_plain_ip, is_public
 from skep.domain.rows.nodes import OverlayPorts
 from skep.errors import Rejected
 from skep.machine.preflight.own_address import is_translated
@@ -31,11 +31,6 @@ MIN_TASK_MTU = 576
 MIN_FREE_BYTES = 16 << 20
 HAIRPIN_TIMEOUT_S = 3.0
 _WILDCARDS = ("0.0.0.0", "::")
-# Python does not count the ranges for documentation as global, but they stand for public addresses.
-_PRIVATE_NETWORKS = (
-    "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 127.0.0.0/8 169.254.0.0/16 "
-    "198.18.0.0/15 fc00::/7 fe80::/10 ::1/128"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +43,6 @@ class NodePlan:
     """Whether the node creates the cluster."""
     mesh_mtu: int = 0
     ports: OverlayPorts = field(default_factory=OverlayPorts)
-
-
-def is_public(address: str) -> bool:
-    """Return whether an IP address is outside the ranges that are reserved for private networks."""
-    ip = ipaddress.ip_address(address)
-    return not any(ip in ipaddress.ip_network(text) for text in _PRIVATE_NETWORKS.split())
 
 
 def check_machine(paths: Layout, node: NodePlan) -> Findings:
