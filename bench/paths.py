@@ -70,7 +70,7 @@ def _start_cluster(
         topology = Topology(Path(directory))
         try:
             machines = [topology.add_server(name) for name in names]
-            machines[0].skep("init", *flags)
+            machines[0].skep("init", *(flags or ("--no-mesh",)))
             for worker in machines[1:]:
                 worker.join(machines[0])
             yield topology, machines

@@ -263,7 +263,7 @@ def join_cluster(  # noqa: PLR0913 - the node's settings
         CallError: The manager rejected the request.
     """
     plane = _select_plane(paths)
-    ports, egress_subnet = check_join(paths, target, name, addresses, warn)
+    addresses, ports, egress_subnet = check_join(paths, target, name, addresses, warn)
     host.create_directories(paths)
     key_path = paths.agent_identity / "key.pem"
     if not key_path.exists():

@@ -75,7 +75,7 @@ def list_task_ids(manager: SupervisedMachine) -> list[str]:
 
 def test_join_is_rejected_until_the_ingress_network_has_moved(topology: Topology) -> None:
     m1, w1 = add_servers(topology, "m1", "w1")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     sleeping = peer_service(ports=[f"8101:{TARGET}"], deploy={})
     sleeping["x-autoscale"] = {"min": 0, "max": 1, "idle_timeout": "10m"}
     m1.deploy("app", {"services": {"web": peer_service(), "lazy": sleeping}})
@@ -120,7 +120,7 @@ def test_join_is_rejected_until_the_ingress_network_has_moved(topology: Topology
 def test_later_conflict_is_shown_until_containers_have_moved(topology: Topology) -> None:
     m1, w1 = add_servers(topology, "m1", "w1")
     w1.start_docker()
-    m1.skep("init", *PATIENT)
+    m1.skep("init", "--no-mesh", *PATIENT)
     w1.join(m1)
     (w1.disk / "var/lib/root/image.tar").write_bytes(archive_of({"tool:1": make_image()}))
     w1.shell("docker load -i /var/lib/root/image.tar")
@@ -155,9 +155,14 @@ def test_init_and_restore_stay_out_of_the_machines_networks(topology: Topology) 
     m1, m2 = add_servers(topology, "m1", "m2")
     m1.configure(f"ip route add 10.0.0.0/16 via {topology.client.address}")
     check_rejected(
-        m1, "init", "--default-addr-pool", "10.0.0.0/16", saying="omit --default-addr-pool"
+        m1,
+        "init",
+        "--no-mesh",
+        "--default-addr-pool",
+        "10.0.0.0/16",
+        saying="omit --default-addr-pool",
     )
-    assert "using 10.72.0.0/13" in check_succeeds(m1, "init")
+    assert "using 10.72.0.0/13" in check_succeeds(m1, "init", "--no-mesh")
     m1.deploy("app", {"services": {"web": peer_service()}})
     for name in ("skep-ing", "skep-gw"):
         assert not re.match(r"172\.(1[7-9]|[23])|192\.168\.", interface_of(m1, name)[0])
@@ -169,7 +174,9 @@ def test_init_and_restore_stay_out_of_the_machines_networks(topology: Topology) 
     (m2.disk / "var/lib/root/backup").write_bytes((m1.disk / "var/lib/root/backup").read_bytes())
     m1.power_off()
     m2.configure("ip route add 10.72.0.0/24 dev eth0")
-    warnings = check_succeeds(m2, "init", "--restore", "/var/lib/root/backup", *passphrase)
+    warnings = check_succeeds(
+        m2, "init", "--no-mesh", "--restore", "/var/lib/root/backup", *passphrase
+    )
     assert "using 10.79.0.0/16 instead" in warnings
     assert "eth0" in m2.configure("ip route get 10.72.0.2")
     m2.skep("service", "wait", "-p", "app")

@@ -35,7 +35,7 @@ def test_only_nodes_can_send_to_skep_networks(topology: Topology) -> None:
     )
     w1.configure(f"ip address add {INTERNET}.51/24 dev eth0")
     client.configure("ip address add fd55::1/64 dev eth0 nodad")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service()}})
     packet = encapsulate(m1, "skep-ing", INGRESS_VNI)
@@ -91,7 +91,7 @@ def test_only_nodes_can_send_to_skep_networks(topology: Topology) -> None:
 
 def test_node_changes_its_address(topology: Topology) -> None:
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service()}})
     old, w1.address = w1.address, f"{INTERNET}.60"

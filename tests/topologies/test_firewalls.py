@@ -56,7 +56,7 @@ def test_procedure(topology: Topology, firewall: str) -> None:
     (doctor,) = (block.split()[1:] for block in read_blocks("Check the firewall"))
     m1, w1, client = topology.add_server("m1"), topology.add_server("w1"), topology.client
     assert f"{m1.address} {w1.address}" in export
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     ports = [f"{PORT}:{TARGET}", f"{PRIVATE_PORT}:{TARGET}"]
     m1.deploy("app", {"services": {"web": peer_service(ports=ports)}})
 
@@ -102,7 +102,7 @@ def test_procedure(topology: Topology, firewall: str) -> None:
 
 def test_docker_opens_all_published_ports_despite_ufw(topology: Topology) -> None:
     m1 = topology.add_server("m1")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     m1.deploy("app", {"services": {"web": peer_service()}})
     m1.shell(f"ufw deny {PORT}; ufw --force enable")
     m1.start_docker()

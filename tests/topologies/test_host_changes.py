@@ -36,7 +36,7 @@ def doctor(machine: SupervisedMachine) -> tuple[int, str]:
 def test_changes_are_reported_and_repaired(topology: Topology) -> None:
     m1 = topology.add_server("m1")
     m1.shell("rm -f /etc/resolv.conf")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     m1.deploy("app", {"services": {"web": peer_service()}})
 
     def is_repaired() -> bool:
@@ -73,7 +73,7 @@ def test_subnets_avoid_the_routes_of_all_nodes(topology: Topology) -> None:
     for route in (*on_m1, "0.0.0.0/1", "128.0.0.0/1"):
         m1.configure(f"ip route add {route} via {topology.client.address}")
     w1.configure("ip route add 10.0.2.0/24 dev eth0 table 52")
-    m1.skep("init", "--default-addr-pool", "10.0.0.0/8")
+    m1.skep("init", "--no-mesh", "--default-addr-pool", "10.0.0.0/8")
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service()}})
 

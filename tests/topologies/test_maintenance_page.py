@@ -82,7 +82,7 @@ def requests_to(client: Host, url: str) -> Iterator[list[str]]:
 def test_reboots_drains_and_node_timeout(topology: Topology) -> None:
     one, every, status, unlucky, activate, drain, undrain, _, _, *timeouts = read_commands()
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
-    m1.skep("init", "--node-timeout", "7s")
+    m1.skep("init", "--no-mesh", "--node-timeout", "7s")
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service(deploy={"replicas": 2})}})
     m1.skep("ingress", "enable", "--program", install_traefik())
@@ -137,7 +137,7 @@ def test_reboots_drains_and_node_timeout(topology: Topology) -> None:
 
 def test_managers_reboot_in_turn_and_wait_to_be_unlocked(topology: Topology) -> None:
     m1, m2, m3 = managers = [topology.add_server(name) for name in ("m1", "m2", "m3")]
-    m1.skep("init", "--autolock")
+    m1.skep("init", "--no-mesh", "--autolock")
     m2.join(m1, role="manager")
     m3.join(m1, role="manager")
     key = m1.skep("cluster", "unlock-key", "--quiet")
@@ -160,7 +160,7 @@ def test_docker_restarts_without_failed_requests(topology: Topology) -> None:
     (m1.disk / "var/lib/root/busybox.tar").write_bytes(busybox_files())
     m1.shell(f"docker import /var/lib/root/busybox.tar {CONTAINER['image']}")
     m1.shell(f"docker swarm init --advertise-addr {m1.address}")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     assert "live-restore" not in m1.shell("cat /etc/docker/daemon.json")
     m1.shell("docker swarm leave --force")
     m1.deploy("app", {"services": {"web": CONTAINER}})

@@ -22,7 +22,7 @@ def start_cluster(
     topology: Topology, **stack: object
 ) -> tuple[SupervisedMachine, SupervisedMachine, SupervisedMachine]:
     m1, w1, w2 = (topology.add_server(name) for name in ("m1", "w1", "w2"))
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     w1.join(m1)
     w2.join(m1)
     m1.deploy("app", {"services": {"web": peer_service()}, **stack})
@@ -107,7 +107,7 @@ def test_slow_path_is_measured_and_keeps_its_traffic(topology: Topology) -> None
     w1.connect(far, f"{INTERNET}.99/24", via=topology.client.address)
     link = SlowLink()
     with link.connect(topology.internet, far):
-        m1.skep("init")
+        m1.skep("init", "--no-mesh")
         w1.join(m1)
         m1.deploy("app", {"services": {"web": peer_service()}})
         link.delay_s = 0.3
@@ -178,7 +178,7 @@ def test_blocked_wireguard_port_affects_only_encrypted_networks(topology: Topolo
 
 def test_lowering_the_mtu_repairs_a_narrow_path(topology: Topology) -> None:
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     w1.join(m1)
     m1.deploy("app", {"services": {"web": peer_service()}})
     for hook in ("input", "output"):

@@ -40,9 +40,11 @@ def test_init_rejects_an_unusable_machine(topology: Topology) -> None:
     with holding(m1, 7411):
         check_rejected(m1, "init", saying="TCP port 7411 is in use")
     with holding(m1, 4789, socket.SOCK_DGRAM):
-        check_rejected(m1, "init", saying="UDP port 4789 is in use")
+        check_rejected(m1, "init", "--no-mesh", saying="UDP port 4789 is in use")
     with holding(m1, 51820, socket.SOCK_DGRAM):
-        check_rejected(m1, "init", "--mesh", saying="add --wireguard-port")
+        choices = check_rejected(m1, "init", saying="add --wireguard-port")
+    assert "--advertise-addr" in choices
+    assert "--no-mesh" in choices
     m1.configure("ip link set eth0 mtu 1300")
     check_rejected(m1, "init", "--mesh", saying="add --mesh-mtu 1232")
     m1.configure("ip link set eth0 mtu 1500")
@@ -50,7 +52,7 @@ def test_init_rejects_an_unusable_machine(topology: Topology) -> None:
     # A Swarm's VXLAN device shares the port.
     m1.configure("ip link add swarm up type vxlan id 4096 dstport 4789")
     with holding(m1, 7417):
-        warnings = check_succeeds(m1, "init")
+        warnings = check_succeeds(m1, "init", "--no-mesh")
     assert "the web UI will not work" in warnings
     assert "we recommend a mesh" in warnings
     assert "skep-ing" in m1.configure("ip -br link")
@@ -63,7 +65,7 @@ def test_netproxy_failure_is_reported_and_leave_completes(topology: Topology) ->
     m1 = topology.add_server("m1")
     # The checks cannot foresee everything.
     m1.shell("touch /run/skep")
-    result = m1.run("init")
+    result = m1.run("init", "--no-mesh")
     assert result.returncode == 1
     assert "netproxy does not work: [Errno 20] Not a directory" in result.stderr
     m1.shell("rm /run/skep")
@@ -84,7 +86,7 @@ def test_netproxy_failure_is_reported_and_leave_completes(topology: Topology) ->
 
 def test_join_and_promote_check_both_directions(topology: Topology) -> None:
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
-    m1.skep("init")
+    m1.skep("init", "--no-mesh")
     join = join_words(m1)
     check_rejected(topology.add_home_server("home"), *join, saying="this machine is behind NAT")
     inbound = f"m1 cannot reach this machine at {w1.address} on"

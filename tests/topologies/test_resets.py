@@ -40,7 +40,7 @@ class Clients:
         self._topology, self._stack = topology, stack
         self.m1, self.w1, self.w2 = (topology.add_server(name) for name in ("m1", "w1", "w2"))
         # With this timeout, no reset can come from the node being marked down.
-        self.m1.skep("init", "--node-timeout", "5m")
+        self.m1.skep("init", "--no-mesh", "--node-timeout", "5m")
         self.w1.join(self.m1)
         self.w2.join(self.m1)
         for worker in (self.w1, self.w2) if mode == "nft" else ():
@@ -151,7 +151,7 @@ def test_connections_are_reset_only_when_a_stopping_task_is_gone(topology: Topol
 
 def test_router_ends_a_streaming_response_after_a_short_power_cut(topology: Topology) -> None:
     m1, w1 = topology.add_server("m1"), topology.add_server("w1")
-    m1.skep("init", "--node-timeout", "5m")
+    m1.skep("init", "--no-mesh", "--node-timeout", "5m")
     w1.join(m1)
     m1.skep("ingress", "enable", "--program", install_traefik())
     services = {

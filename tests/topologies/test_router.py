@@ -34,7 +34,7 @@ def node(topology: Topology) -> SupervisedMachine:
 
 def serve_site(topology: Topology, node: SupervisedMachine) -> SupervisedMachine:
     """Create a cluster on the node, and wait until its router serves a site."""
-    node.skep("init")
+    node.skep("init", "--no-mesh")
     wrapper = node.disk / HOME[1:] / "router"
     wrapper.parent.mkdir()
     wrapper.parent.chmod(0o777)

@@ -50,32 +50,15 @@ def init(options: InitOptions) -> None:
     machine = this_machine()
     host.require_root(machine, "init")
     _check_settings(machine, options)
-    pools = tuple(options.default_addr_pool)
     location = mesh.parse_location(options.public_addr, options.site)
+    use_mesh = mesh.parse_choice(options.mesh, options.no_mesh, options.mesh_mtu, location)
     restored = _load_backup(options)
-    mesh_mtu = _select_mesh_mtu(options, location, restored)
-    ports = _parse_ports(options.wireguard_port)
     with host.locked(machine):
         _check_not_member(machine, "init")
         if machine.config_file(MANAGER).exists():
-            repeated.check_settings(machine, location, options.mesh, options.wireguard_port)
+            repeated.check_settings(machine, location, use_mesh, options.wireguard_port)
         else:
-            output.note("initializing a new cluster")
-            membership.init_cluster(
-                machine,
-                options.name or _hostname(),
-                _resolve_addresses(options, location, _external_address(mesh_mtu)),
-                membership.BootstrapConfig(
-                    pools,
-                    options.default_addr_pool_mask_length,
-                    options.cert_expiry,
-                    restored,
-                    Availability(options.availability),
-                    mesh_mtu,
-                    ports,
-                ),
-                output.warn,
-            )
+            _create_cluster(machine, options, location, use_mesh, restored)
         if restored is not None:
             print("The new cluster was initialized from the backup.")
             cluster_restore.print_manual_steps(restored)
@@ -116,20 +99,43 @@ def init(options: InitOptions) -> None:
 
 def _check_settings(machine: Layout, options: InitOptions) -> None:
     _check_cert_expiry(machine, options.cert_expiry)
+    _parse_ports(options.wireguard_port)
     if options.cluster_name is not None:
         check_cluster_name(options.cluster_name)
     if pools := tuple(options.default_addr_pool):
         check_address_pools(pools, options.default_addr_pool_mask_length or 24)
 
 
-def _select_mesh_mtu(
-    options: InitOptions, location: MeshLocation, restored: ClusterBackup | None
-) -> int:
+def _create_cluster(
+    machine: Layout,
+    options: InitOptions,
+    location: MeshLocation,
+    use_mesh: bool | None,
+    restored: ClusterBackup | None,
+) -> None:
+    addresses = _resolve_addresses(options, location, _external_address())
     restored_mtu = read_mesh_mtu(restored.database.tables) if restored else 0
-    mtu = mesh.select_mtu(use_mesh=options.mesh, mtu=options.mesh_mtu, restored_mtu=restored_mtu)
-    if location != MeshLocation() and not mtu:
-        raise Failure("--public-addr and --site require --mesh", Exit.USAGE)
-    return mtu
+    mesh_mtu = mesh.select_mtu(
+        use_mesh=use_mesh, address=addresses.data, mtu=options.mesh_mtu, restored_mtu=restored_mtu
+    )
+    output.note("initializing a new cluster")
+    if mesh_mtu and not (use_mesh or restored_mtu):
+        output.note(f"{addresses.data} is a public address, so nodes will use an encrypted mesh")
+    membership.init_cluster(
+        machine,
+        options.name or _hostname(),
+        mesh.with_own_public_address(addresses) if mesh_mtu else addresses,
+        membership.BootstrapConfig(
+            tuple(options.default_addr_pool),
+            options.default_addr_pool_mask_length,
+            options.cert_expiry,
+            restored,
+            Availability(options.availability),
+            mesh_mtu,
+            _parse_ports(options.wireguard_port),
+        ),
+        output.warn,
+    )
 
 
 def _check_cert_expiry(machine: Layout, expiry_s: float | None) -> None:
@@ -166,9 +172,9 @@ def _resolve_addresses(options: NodeSetupOptions, location: MeshLocation, toward
     return mesh.with_location(addresses, location, has_advertise_flag=bool(options.advertise_addr))
 
 
-def _external_address(mesh_mtu: int) -> str:
-    """Return the address that selects the interface. Only a mesh can do without IPv4."""
-    use_ipv6 = mesh_mtu and not host.has_route(host.EXTERNAL_ADDRESS)
+def _external_address() -> str:
+    """Return the address that selects the interface. IPv4 is preferred."""
+    use_ipv6 = not host.has_route(host.EXTERNAL_ADDRESS) and host.has_route(host.EXTERNAL_ADDRESS_6)
     return host.EXTERNAL_ADDRESS_6 if use_ipv6 else host.EXTERNAL_ADDRESS
 
 

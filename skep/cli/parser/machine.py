@@ -54,7 +54,8 @@ class InitOptions(NodeSetupOptions, RecoveryOptions):
     default_addr_pool_mask_length: int | None
     cert_expiry: float | None
     node_timeout_s: float | None
-    mesh: bool
+    mesh: bool | None
+    no_mesh: bool
     mesh_mtu: int | None
     wireguard_port: int | None
     storage: bool
@@ -68,8 +69,9 @@ def init(init: Parser) -> None:
     _add_node_flags(init)
     text = "the name that commands print before they change the cluster (default: the node's name)"
     init.value("--cluster-name", "NAME", text)
-    text = "connect nodes over WireGuard, so that they can be behind NAT or in different clouds"
-    init.switch("--mesh", text)
+    text = "connect nodes over WireGuard, also behind NAT (default on a public address)"
+    init.add_argument("--mesh", action="store_true", default=None, help=text)
+    init.switch("--no-mesh", "do not encrypt traffic between tasks, even on a public address")
     text = "MTU of the mesh's tunnel, a multiple of 16 (default: 1360)"
     init.value("--mesh-mtu", "BYTES", text, type=count)
     text = "UDP port for WireGuard on all nodes, if a VPN already uses the default (default: 51820)"

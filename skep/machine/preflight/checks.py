@@ -6,6 +6,8 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple
 
 from skep.client.adapters.join import call, fetch_join_credentials
 from skep.discovery.layout import Addresses, Layout
@@ -18,9 +20,10 @@ from skep.domain.messages.preflight import (
     ProbeExchange,
 )
 from skep.domain.rows.nodes import OverlayPorts
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, OperationError
 from skep.identity import certificates
 from skep.machine import pools
+from skep.machine.mesh import with_own_public_address
 from skep.machine.preflight import local
 from skep.machine.preflight.local import NodePlan
 from skep.machine.target import JoinTarget, connecting
@@ -43,19 +46,54 @@ def check_init(paths: Layout, node: NodePlan, warn: Warn) -> None:
         _report(local.check_machine(paths, node), warn)
 
 
+class JoinPlan(NamedTuple):
+    """The settings with which a machine has passed the checks."""
+
+    addresses: Addresses
+    ports: OverlayPorts
+    egress_subnet: str
+
+
 def check_join(
     paths: Layout, target: JoinTarget, name: str, addresses: Addresses, warn: Warn
-) -> tuple[OverlayPorts, str]:
+) -> JoinPlan:
     """Check that this machine can join a cluster.
 
-    Returns:
-        The cluster's UDP ports, and the node's egress subnet.
+    In a mesh, a machine with a public address joins as a public node if its peers can reach it.
 
     Raises:
         OperationError: The manager is unreachable, or this machine would be unusable as a node.
         CallError: The cluster would reject the machine.
         Rejected: The token is invalid.
     """
+    check = partial(_check_join, paths, _Manager(target), name, warn=warn)
+    public = with_own_public_address(addresses)
+    if public == addresses:
+        return check(addresses)
+    try:
+        return check(public)
+    except CallError as error:
+        # A cluster without a mesh rejects public addresses. Any other reason will recur.
+        if error.code is not Code.FAILED_PRECONDITION:
+            raise
+        return check(addresses)
+    except OperationError as error:
+        try:
+            plan = check(addresses)
+        except CallError:
+            # Shared storage requires a public node.
+            raise error from None
+    warn(
+        f"other nodes cannot reach {addresses.data} on UDP port {plan.ports.wireguard}, so this "
+        "node joins as if it were behind NAT, and a manager relays some of its traffic; to avoid "
+        "that, open the port, run 'skep leave', and join again"
+    )
+    return plan
+
+
+def _check_join(
+    paths: Layout, manager: _Manager, name: str, addresses: Addresses, warn: Warn
+) -> JoinPlan:
     key_path = paths.agent_identity / "key.pem"
     # After an interrupted join, the cluster may already know this machine by its key.
     key = key_path.read_bytes() if key_path.exists() else certificates.new_key()
@@ -68,7 +106,6 @@ def check_join(
         mesh=addresses.location,
         routes=format_routes(used),
     )
-    manager = _Manager(target)
     plan = asyncio.run(manager.check(request))
     ports = OverlayPorts(plan.vxlan_port, plan.wireguard_port)
     pools.check_ingress(plan.ingress_subnets, used, pools.describe_join_remedy(plan.spare_subnet))
@@ -80,7 +117,7 @@ def check_join(
         connectivity = asyncio.run(check_connectivity(manager.check, request, plan, node))
         connectivity.warnings += findings.warnings
         _report(connectivity, warn)
-    return ports, egress_subnet
+    return JoinPlan(addresses, ports, egress_subnet)
 
 
 class _Manager:

@@ -64,7 +64,7 @@ def _check_addresses(node: NodePlan, findings: Findings) -> bool:
     advertised, listening, data = node.addresses[:3]
     flag = "--advertise-addr" if data == advertised else "--data-path-addr"
     if ":" in data and not node.mesh_mtu:
-        remedy = "add --mesh" if node.is_first else "use a cluster created with 'skep init --mesh'"
+        remedy = "use --mesh" if node.is_first else "use a cluster created with 'skep init --mesh'"
         findings.errors.append(
             f"{data} is an IPv6 address, but a cluster without a mesh requires IPv4 between its "
             f"nodes; specify an IPv4 address with {flag}, or {remedy}"
@@ -193,8 +193,14 @@ def _check_wireguard(node: NodePlan, findings: Findings) -> None:
     effect = "a mesh cannot work" if is_mesh else "this node cannot run tasks on encrypted networks"
     # After a mere warning, the setup continues and starts netproxy.
     driver, reason = detect_driver(needs_restart=not is_mesh)
+    choices = ""
+    if is_mesh and node.is_first and is_public(node.addresses.data):
+        choices = (
+            ". Alternatively, select a private network with --advertise-addr, or accept "
+            "unencrypted traffic between tasks with --no-mesh"
+        )
     if driver is None:
-        findings.add(f"{effect}: {reason}", is_error=is_mesh)
+        findings.add(f"{effect}: {reason}{choices}", is_error=is_mesh)
     elif is_mesh and driver.kind != "wireguard":
         findings.warnings.append(
             "the kernel does not support WireGuard, so all traffic between nodes goes through "
@@ -205,7 +211,7 @@ def _check_wireguard(node: NodePlan, findings: Findings) -> None:
         action = "add" if node.is_first else "use a cluster that was created with"
         findings.add(
             f"UDP port {port} is in use by another program, such as a VPN, so {effect}; move that "
-            f"program to another port, or {action} --wireguard-port PORT",
+            f"program to another port, or {action} --wireguard-port PORT{choices}",
             is_error=is_mesh,
         )
 

@@ -12,7 +12,7 @@ from skep.errors import ErrorKind, OperationError
 def check_settings(
     paths: Layout,
     location: MeshLocation,
-    use_mesh: bool = False,
+    use_mesh: bool | None = None,
     wireguard_port: int | None = None,
 ) -> None:
     """Raise OperationError if a network option differs from the node's configuration."""
@@ -24,6 +24,12 @@ def check_settings(
             "be switched to one; back it up with its volumes to storage outside the cluster, run "
             "'skep leave --force' on every node, which deletes Skep's data there, and then 'skep "
             "init --mesh --restore BACKUP'",
+            ErrorKind.REFUSED,
+        )
+    if use_mesh is False and netproxy.get("mesh-mtu"):
+        raise OperationError(
+            "this machine already manages a mesh; omit --no-mesh, or start over with 'skep leave "
+            "--force', which deletes Skep's data",
             ErrorKind.REFUSED,
         )
     for flag, requested, configured in (

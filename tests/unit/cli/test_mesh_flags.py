@@ -57,12 +57,45 @@ def test_cloud_init_passes_the_location_to_join() -> None:
         mesh.format_join_flags(LOCATION, 0)
 
 
-def test_mtu_comes_from_the_flag_or_the_backup() -> None:
-    assert mesh.select_mtu(use_mesh=False, mtu=None) == 0
-    assert mesh.select_mtu(use_mesh=True, mtu=None) == 1360
-    assert mesh.select_mtu(use_mesh=False, mtu=None, restored_mtu=1280) == 1280
-    assert mesh.select_mtu(use_mesh=False, mtu=1408, restored_mtu=1280) == 1408
-    with pytest.raises(OperationError, match="requires --mesh"):
-        mesh.select_mtu(use_mesh=False, mtu=1280)
+@pytest.mark.parametrize(
+    ("use_mesh", "address", "mtu", "restored_mtu", "expected"),
+    [
+        (None, "10.0.0.4", None, 0, 0),
+        (None, "203.0.113.7", None, 0, 1360),
+        (None, "2001:db8::7", None, 0, 1360),
+        (False, "203.0.113.7", None, 0, 0),
+        (True, "10.0.0.4", None, 0, 1360),
+        (None, "10.0.0.4", None, 1280, 1280),
+        (True, "10.0.0.4", 1408, 1280, 1408),
+    ],
+)
+def test_mtu_comes_from_the_flags_the_backup_or_the_address(
+    use_mesh: bool | None, address: str, mtu: int | None, restored_mtu: int, expected: int
+) -> None:
+    actual = mesh.select_mtu(use_mesh=use_mesh, address=address, mtu=mtu, restored_mtu=restored_mtu)
+    assert actual == expected
+
+
+def test_invalid_choices_are_rejected() -> None:
     with pytest.raises(OperationError, match="multiple of 16"):
-        mesh.select_mtu(use_mesh=True, mtu=1420)
+        mesh.select_mtu(use_mesh=True, address="10.0.0.4", mtu=1420, restored_mtu=0)
+    with pytest.raises(OperationError, match="remains a mesh"):
+        mesh.select_mtu(use_mesh=False, address="10.0.0.4", mtu=None, restored_mtu=1280)
+    with pytest.raises(OperationError, match="--no-mesh cannot be used"):
+        mesh.parse_choice(None, True, None, LOCATION)
+
+
+def test_options_of_a_mesh_select_it() -> None:
+    assert mesh.parse_choice(None, False, None, MeshLocation()) is None
+    assert mesh.parse_choice(None, False, None, LOCATION) is True
+    assert mesh.parse_choice(None, False, 1280, MeshLocation()) is True
+    assert mesh.parse_choice(None, True, None, MeshLocation()) is False
+    assert mesh.parse_choice(False, False, None, MeshLocation()) is False
+
+
+@pytest.mark.parametrize(
+    ("address", "public"),
+    [("203.0.113.7", ("203.0.113.7",)), ("2001:db8::7", ("[2001:db8::7]",)), ("10.0.0.4", ())],
+)
+def test_node_with_a_public_address_is_public(address: str, public: tuple[str, ...]) -> None:
+    assert mesh.with_own_public_address(Addresses(address, address, address)).public == public
