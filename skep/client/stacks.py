@@ -391,10 +391,9 @@ class Stacks(StackLifecycle):
         allow: Sequence[str] = (),
         build: bool = True,
         keep_images: bool = False,
+        run_commands: bool = False,
     ) -> PlanStackResponse:
         """Compute what `deploy_file` would do, like `skep plan`.
-
-        Images are built locally to find out whether their source has changed, but are not pushed.
 
         Args:
             *paths: The stack files. Later files override earlier files.
@@ -406,9 +405,12 @@ class Stacks(StackLifecycle):
             allow: External resources that the preview may use.
             build: If false, use the last pushed images, like `skep plan --no-build`.
             keep_images: Use the images that the services are running instead of those specified.
+            run_commands: Run the files' builds, `x-command` and sops, in order to compare their
+                results. Images are not pushed. Use this only for files that you trust.
 
         Returns:
-            The planned changes. An image that would be pushed has a digest of all zeros.
+            The planned changes. An image that would be pushed has a digest of all zeros. If
+            anything is `uncompared`, it may have changed, so `is_changed` is set.
 
         Raises:
             InvalidArgument: A file is unreadable or invalid, or `allow` is set without `preview`.
@@ -419,19 +421,25 @@ class Stacks(StackLifecycle):
                 caller's quota.
         """
         # Imported lazily, because most clients never parse stack files.
+        from skep.client import uncompared
         from skep.client.adapters.stackfiles import Sources
         from skep.client.stack_errors import with_file_locations
 
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
-        stack = await self._read_files(sources, allow, prune=prune, keep_images=keep_images)
+        sources = sources._replace(run_commands=run_commands)
+        stack = read = await self._read_files(sources, allow, prune=prune, keep_images=keep_images)
         preview_spec = identify_preview(stack.spec.name, preview, allow, is_stack_inferred=not name)
-        if stack.builds and not keep_images:
+        has_builds = bool(stack.builds) and build and not keep_images
+        if has_builds and not run_commands:
+            stack = await uncompared.with_deployed_images(self, stack)
+        elif stack.builds and not keep_images:
             stack = await self._prepare_images(stack, preview_spec, build=build, push=False)
         try:
-            return await self.plan(
+            plan = await self.plan(
                 stack.spec,
                 configs=stack.configs,
                 secrets=stack.secrets,
+                unknown_secrets=() if run_commands else uncompared.list_unknown_secrets(stack),
                 prune=prune,
                 keep_images=keep_images,
                 lifetime_s=PREVIEW_LIFETIME_S if preview else None,
@@ -439,6 +447,10 @@ class Stacks(StackLifecycle):
             )
         except ClientError as error:
             raise with_file_locations(error, stack) from None
+        if run_commands:
+            return plan
+        plan = uncompared.mark_uncompared(plan, read, has_builds=has_builds)
+        return replace(plan, is_changed=plan.is_changed or bool(plan.uncompared))
 
     async def _read_files(
         self, sources: Sources, allow: Sequence[str], *, prune: bool, keep_images: bool
@@ -579,6 +591,7 @@ class Stacks(StackLifecycle):
         choices: FileChoices = NO_CHOICES,
         no_recreate: bool = False,
         up: UpOptions | None = None,
+        unknown_secrets: Sequence[str] = (),
     ) -> PlanStackResponse:
         """Compute what `deploy` would do, without changing anything.
 
@@ -599,6 +612,7 @@ class Stacks(StackLifecycle):
                 those on its node. Paths are relative to the project directory.
             no_recreate: Only create missing services and start stopped services; see `deploy`.
             up: How to treat existing tasks; see `deploy`.
+            unknown_secrets: The names of the `secrets` to assume unchanged, whatever their content.
 
         Returns:
             The planned changes.
@@ -625,7 +639,12 @@ class Stacks(StackLifecycle):
             no_recreate=no_recreate,
             up=up,
         )
-        request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
+        request = PlanStackRequest(
+            deploy=deploy,
+            configs=tuple(configs),
+            secrets=tuple(secrets),
+            unknown_secrets=tuple(unknown_secrets),
+        )
         return await request_plan(self._caller, request)
 
     async def promote(

@@ -108,6 +108,7 @@ def _read_encrypted(
             raise SopsError("the decrypted file is not valid UTF-8; convert it") from None
     elif encrypted.is_binary:
         decryptor.has_unknown_names |= file.is_shared
+        decryptor.unread_files.append(file.name)
         warn(StackWarning("the file's variables are encrypted, and not shown", file.name))
         return {}
     else:

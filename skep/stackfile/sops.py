@@ -60,6 +60,8 @@ class Decryptor:
         self._size = 0
         self.has_unknown_names = False
         """Whether variables may be defined in a file that hides even their names."""
+        self.unread_files: list[str] = []
+        """The skipped env files that hide even the names of their variables."""
 
     @property
     def is_enabled(self) -> bool:

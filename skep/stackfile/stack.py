@@ -157,6 +157,8 @@ class ParsedStack(NamedTuple):
     """The images to build before deploying."""
     commands: Mapping[str, ParsedFile] = MappingProxyType({})
     """The secrets that have an `x-command`, by key. Empty once the files have been read."""
+    unread_files: tuple[str, ...] = ()
+    """See `Decryptor.unread_files`."""
 
 
 def raw_values(files: Sequence[StackText], options: ReadOptions) -> dict[str, Any]:
@@ -336,7 +338,7 @@ def read(files: Sequence[StackText], options: ReadOptions) -> ParsedStack:
         stack = run_commands(stack, options.select(stack), options.run_command)
     for warning in list_warnings(stack):
         options.warn(warning)
-    stack = stack._replace(commands={})
+    stack = stack._replace(commands={}, unread_files=tuple(options.decrypt.unread_files))
     return stack._replace(is_named=bool(explicit_name), deploy_errors=deploy_errors)
 
 

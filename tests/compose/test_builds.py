@@ -86,11 +86,15 @@ def test_plan_rollback_and_promotion_release_the_intended_image(cluster: Cluster
         return {"compose.yaml": f"services: {{web: {service}}}", "version": str(number)}
 
     project = cluster.project("staging", {"Dockerfile": DOCKERFILE, **files(1)})
-    assert "new image from source" in project.skep("plan", "-p", "staging", codes=(8,))
+    assert "new image from source" in project.skep(
+        "plan", "--run-commands", "-p", "staging", codes=(8,)
+    )
     project.skep("deploy", "-p", "staging")
-    assert "nothing would change" in project.skep("plan", "-p", "staging")
+    assert "nothing would change" in project.skep("plan", "--run-commands", "-p", "staging")
     project.write(files(2))
-    assert "new image from source" in project.skep("plan", "-p", "staging", codes=(8,))
+    assert "new image from source" in project.skep(
+        "plan", "--run-commands", "-p", "staging", codes=(8,)
+    )
     project.skep("deploy", "-p", "staging")
     project.skep("rollback", "-p", "staging")
     project.write(files(2, "debug"))
@@ -197,7 +201,7 @@ RUN echo $EDITION $(cat /proc/sys/kernel/random/uuid) >/version
     paid = build("--build-arg", "EDITION=paid", "-q")
     assert paid.startswith("paid ")
     assert up() == up() == paid
-    assert "nothing would change" in project.skep("plan")
+    assert "nothing would change" in project.skep("plan", "--run-commands")
     assert up("--build") == up() == uncached
     build("--build-arg", "EDITION=trial")
     output = project.skep("down", "-y", "--rmi", "local")
@@ -225,7 +229,9 @@ def test_remembered_flags_are_reported_only_for_what_is_built(cluster: Cluster) 
     project = cluster.project("apart", {"compose.yaml": stack, "Dockerfile": dockerfile})
     project.skep("build", "--build-arg", "EDITION=paid", "worker")
     assert "building worker" not in project.skep("build", "web")
-    assert "building worker with --build-arg EDITION" in project.skep("plan", "worker", codes=(8,))
+    assert "building worker with --build-arg EDITION" in project.skep(
+        "plan", "--run-commands", "worker", codes=(8,)
+    )
 
 
 def test_build_pulls_base_images_and_push_reaches_the_registry(

@@ -111,7 +111,7 @@ def test_a_secret_reaches_everything_that_runs_in_a_task(
     assert [row["id"] for row in cluster.running(f"{engine}_web")] == [task["id"]]
 
     (tmp_path / "db").write_text(AWKWARD + "rotated")
-    difference = cluster.run("plan", "--diff", "-f", path).stdout
+    difference = cluster.run("plan", "--run-commands", "--diff", "-f", path).stdout
     assert ("secrets.db (variable)" in difference, CANARY in difference) == (True, False)
     cluster.skep("deploy", "-c", path, within_s=WITHIN_S)
     assert read_variable(cluster, engine) == AWKWARD + "rotated"
@@ -200,7 +200,7 @@ def test_a_service_uses_a_secret_by_its_name(cluster: LocalCluster, tmp_path: Pa
     cluster.skep("service", "rm", "solo_web", within_s=WITHIN_S)
 
 
-def test_a_command_runs_once_for_each_deploy_or_plan(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_command_runs_once_for_each_deploy(cluster: LocalCluster, tmp_path: Path) -> None:
     path = write_stack(tmp_path, "cmd", {"x-command": "echo >>runs; cat db"}, image=BUSYBOX)
     (tmp_path / "db").write_text(f"{CANARY}\n")
 
@@ -209,7 +209,8 @@ def test_a_command_runs_once_for_each_deploy_or_plan(cluster: LocalCluster, tmp_
 
     cluster.skep("deploy", "-c", path, within_s=WITHIN_S)
     assert (read_variable(cluster, "cmd"), count_runs()) == (CANARY, 1)
-    cluster.skep("plan", "-f", path)
+    assert "not compared: secret db" in cluster.run("plan", "-f", path).stderr
+    cluster.skep("plan", "--run-commands", "-f", path)
     assert not cluster.sdk.stacks.deploy_file(path).updated
     assert count_runs() == 3
     assert "echo >>runs" in cluster.skep("stack", "config", "-c", path)

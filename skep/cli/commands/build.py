@@ -94,6 +94,9 @@ def _load(
 ) -> tuple[Callable[[str, bool], ParsedStack], Sources]:
     project, sources = load_project(options)
     options.quiet = options.quiet or project.settings.quiet
+    sources = sources._replace(
+        run_commands=isinstance(options, BuildOptions) and not options.dry_run
+    )
     # Without the secrets, their commands are not run.
     return stack_reader(sources, lambda stack: stack._replace(secrets=())), sources
 

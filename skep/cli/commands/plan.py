@@ -16,12 +16,11 @@ from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import names, output
 from skep.cli.views.changes import check_format, show_changes
 from skep.cli.views.table import show
-from skep.client import ClientError, Cluster, conflicts
+from skep.client import ClientError, Cluster, conflicts, uncompared
 from skep.domain.base import replace
 from skep.domain.digest import UNPUSHED_DIGEST
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
-from skep.domain.options.option import with_value
 from skep.explain import diff as differ
 from skep.explain import provenance
 from skep.explain.canary import describe_strategy
@@ -30,7 +29,8 @@ from skep.explain.mounts import mount_notes
 from skep.explain.text import printable
 from skep.listing.fields import Field, Fields
 from skep.stackfile import ParsedStack
-from skep.stackfile.files import COMMAND
+
+_UNCHANGED = (PlannedChange.NONE, PlannedChange.UNKNOWN)
 
 
 def plan(options: StackPlanOptions) -> None:
@@ -48,6 +48,8 @@ def plan(options: StackPlanOptions) -> None:
         await print_plan(cluster, response, None if options.diff else options)
         if response.is_changed:
             raise SystemExit(Exit.CHANGES)
+        if response.uncompared:
+            raise SystemExit(Exit.NO_EVIDENCE)
 
     session.run(options, script)
 
@@ -74,7 +76,7 @@ async def print_plan(
     for line in _summary_lines(response):
         output.note(line)
     specs = [service.new for service in response.services if service.new is not None]
-    unchanged = {s.name for s in response.services if s.change is PlannedChange.NONE}
+    unchanged = {s.name for s in response.services if s.change in _UNCHANGED}
     changed = [spec for spec in specs if spec.name not in unchanged]
     for line in await conflicts.route_warnings(cluster, specs):
         output.note(line)
@@ -83,33 +85,31 @@ async def print_plan(
 
 
 def make_planner(
-    options: StackChangeOptions, *, run_commands: bool = True
+    options: StackChangeOptions,
 ) -> tuple[str, Callable[[Cluster], Awaitable[PlanStackResponse]]]:
     """Return the project's name, and a function that requests its deploy plan from a cluster.
 
-    Without `run_commands`, the specs in the plan keep the secrets that come from commands. Both
-    this function and the returned one raise Failure.
+    Nothing that the files name is run unless the options allow it. Both this function and the
+    returned one raise Failure.
     """
     preview.check_options(options)
     project, sources = load_files(options)
+    sources = sources._replace(run_commands=options.run_commands)
 
-    def select_needed(whole: ParsedStack) -> ParsedStack:
-        part = selection.select(whole, options)
-        return part if run_commands else part._replace(secrets=(), builds=())
+    def select(whole: ParsedStack) -> ParsedStack:
+        return selection.select(whole, options)
 
-    read = stack_reader(sources, select_needed)
+    read = stack_reader(sources, select)
 
     async def plan(cluster: Cluster) -> PlanStackResponse:
-        stack = await stack_errors.read_stack(
-            cluster, read, sources, options, lambda whole: selection.select(whole, options)
-        )
+        stack = await stack_errors.read_stack(cluster, read, sources, options, select)
         response = await request_plan(cluster, stack, sources, options)
-        if run_commands and response.is_changed:
+        if not sources.run_commands:
+            has_builds = not (options.no_build or options.keep_images)
+            response = uncompared.mark_uncompared(response, stack, has_builds=has_builds)
+        if response.is_changed:
             await confirmation.warn_of_commit(cluster, stack.spec.name, sources)
-        if run_commands:
-            return response
-        kept = (_keep_command_secrets(service, stack) for service in response.services)
-        return replace(response, services=tuple(kept))
+        return response
 
     return project.name, plan
 
@@ -123,13 +123,16 @@ async def request_plan(
 
         if options.no_build:
             stack = await prepare_images(cluster, stack, no_build=True)
-        else:
+        elif sources.run_commands:
             stack = await plan_images(cluster, stack, rebuild=options.rebuild)
+        else:
+            stack = await uncompared.with_deployed_images(cluster.stacks, stack)
     try:
         response = await cluster.stacks.plan(
             stack.spec,
             configs=stack.configs,
             secrets=stack.secrets,
+            unknown_secrets=() if sources.run_commands else uncompared.list_unknown_secrets(stack),
             prune=options.prune,
             partial=bool(options.services),
             no_recreate=options.no_recreate,
@@ -160,23 +163,6 @@ async def show_deploy_plan(
         for line in _summary_lines(response):
             output.note(printable(line), once=True)
     return response
-
-
-def _keep_command_secrets(service: PlannedService, stack: ParsedStack) -> PlannedService:
-    """Return a planned service with its current secrets instead of the commands' placeholders."""
-    if service.old is None or service.new is None:
-        return service
-    commands = {name for (_, name), origin in stack.origins.items() if origin.key == COMMAND}
-    specs = (spec for spec in stack.spec.services if spec.name == service.name)
-    targets = {
-        use.target for spec in specs for use in spec.task.run.secrets if use.name in commands
-    }
-    old = {(use.target, use.is_mounted): use for use in service.old.task.run.secrets}
-    secrets = tuple(
-        old.get((use.target, use.is_mounted), use) if use.target in targets else use
-        for use in service.new.task.run.secrets
-    )
-    return replace(service, new=with_value(service.new, "task.run.secrets", secrets))
 
 
 def _changed_fields(service: PlannedService) -> str:
@@ -219,9 +205,12 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"
     if response.has_new_storage:
         yield "the new storage would need a confirmation or --accept-new-storage"
-    if not response.is_changed:
+    if response.uncompared:
+        subjects = printable(", ".join(response.uncompared))
+        yield f"not compared: {subjects}; if you trust the files, add --run-commands"
+    elif not response.is_changed:
         yield "nothing would change"
-    elif all(service.change is PlannedChange.NONE for service in response.services):
+    if response.is_changed and all(item.change is PlannedChange.NONE for item in response.services):
         yield "no service would change, but the stack would, such as its dependencies or its state"
 
 

@@ -59,6 +59,7 @@ class StackChangeOptions(ProjectCommandOptions, ChoiceOptions):
     no_start: bool = False
     scale: Sequence[str] = ()
     grace_s: int | None = None
+    run_commands: bool = False
 
 
 class StackPlanOptions(ListOptions, StackChangeOptions):
@@ -172,13 +173,14 @@ def plan(command: Parser) -> None:
     command.argument("services", "SERVICE", "only plan these services", nargs="*")
     command.switch("--no-deps", "do not also plan the dependencies of the named services")
     command.switch("--diff", "show the old and new value of each changed setting")
+    command.switch("--run-commands", "run the files' builds, x-command and sops, to compare them")
     listing(command)
     _add_preview_options(command)
     _add_image_flags(command)
     _add_apply_flags(command)
     add_pull_flag(command)
     project_flags(command, file_flags="-f --file -c")
-    command.epilog = "Exits with 8 if anything would change."
+    command.epilog = "Exits with 8 if anything would change, or else with 9 if it cannot tell."
 
 
 class StackDeployOptions(RolloutOptions, StackChangeOptions):

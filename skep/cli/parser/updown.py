@@ -58,6 +58,7 @@ def up(up: Parser) -> None:
     up.values("--scale", "SERVICE=REPLICAS", text)
     stop_timeout(up)
     up.switch("--dry-run", "only show what would change, as 'skep plan' does, but exit with 0")
+    up.switch("--run-commands", "with --dry-run, run the files' builds, x-command and sops")
     up.switch("--quiet-build", "show the builder's output only if a build fails")
     up.switch("--no-color", "do not color the output")
     for names, reason in _NOT_FOR_UP.items():

@@ -21,6 +21,7 @@ from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.errors import Rejected
 from skep.stackfile import Decryptor, EnvFile, ParsedStack, ReadOptions, StackText
+from skep.stackfile.commands import skip_command
 from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 STDIN = "-"
@@ -59,6 +60,8 @@ class Sources(NamedTuple):
     """Whether the files were found by their default names, so that an override file is too."""
     override: str = ""
     """The text of a last stack file, for the settings on a command line."""
+    run_commands: bool = True
+    """Whether `x-command` and `sops` may run. If not, their secrets get placeholders."""
 
 
 def load(
@@ -129,7 +132,10 @@ def list_default_env_files(sources: Sources) -> list[str]:
 
 
 def _choose_decryptor(sources: Sources) -> Decryptor:
-    return (preview_decryptor if sources.preview else user_decryptor)(sources.environ)
+    if sources.preview:
+        return preview_decryptor(sources.environ)
+    # An encrypted file names the key services and plugins that sops contacts and runs.
+    return user_decryptor(sources.environ) if sources.run_commands else Decryptor(None)
 
 
 def _check_links(project: Project, directory: str, sources: Sources) -> None:
@@ -155,13 +161,14 @@ def _warn_about_withheld_variables(
 def read(files: Sequence[StackText], reading: ReadOptions, sources: Sources) -> ParsedStack:
     """Parse loaded stack files for a deploy or a plan. Raises Rejected if they are invalid.
 
-    This runs the commands of secrets, except for a preview, which anyone may have written.
+    A preview, which anyone may have written, never runs the commands of secrets.
     """
     if sources.preview:
         stack = stackfile.read_preview(files, reading, sources.preview)
         builds = map(Project(reading.directory).confine_build, stack.builds)
         return stack._replace(builds=tuple(builds))
-    return stackfile.read(files, replace(reading, run_command=run_command))
+    run = run_command if sources.run_commands else skip_command
+    return stackfile.read(files, replace(reading, run_command=run))
 
 
 def _default_stack_name(path: str) -> str:

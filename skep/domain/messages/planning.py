@@ -20,6 +20,8 @@ class PlanStackRequest(Struct, frozen=True, kw_only=True):
     secrets: tuple[SecretSpec, ...] = ()
     all_errors: bool = False
     """Continue after a failed check, and return the errors in the response instead of failing."""
+    unknown_secrets: tuple[str, ...] = ()
+    """The `secrets` that have a placeholder as their content. They are assumed to be unchanged."""
 
 
 class PlanError(Struct, frozen=True, kw_only=True):
@@ -35,6 +37,7 @@ class PlannedChange(enum.Enum):
 
     CREATE and REPLACE create or replace its tasks. RESTART replaces them only because another
     service's tasks are replaced. ADJUST changes settings but keeps the tasks. RUN starts a job run.
+    Clients replace NONE with UNKNOWN if the service uses something that they have not compared.
     """
 
     NONE = "none"
@@ -44,6 +47,7 @@ class PlannedChange(enum.Enum):
     ADJUST = "adjust"
     RUN = "run"
     REMOVE = "remove"
+    UNKNOWN = "unknown"
 
 
 class PlannedService(Struct, frozen=True, kw_only=True):
@@ -123,6 +127,8 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Empty unless the deploy is a rollback."""
     approval: PlanApproval | None = None
     """Pass it as `DeployStackRequest.approval` to apply only this plan."""
+    uncompared: tuple[str, ...] = ()
+    """What the client could not compare without running a command, such as "secret db"."""
 
 
 class SelectedService(Struct, frozen=True, kw_only=True):

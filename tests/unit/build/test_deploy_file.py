@@ -20,7 +20,8 @@ from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.client.stacks import Stacks
 from skep.domain.digest import UNPUSHED_DIGEST
-from skep.domain.rows.images import Blob, Image
+from skep.domain.messages.planning import PlanStackResponse
+from skep.domain.rows.images import Blob, Image, map_images
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import DOCKER, StackSpec
 
@@ -146,6 +147,18 @@ def test_plan_compares_the_source_without_pushing(project: Project, is_edited: b
     config = Blob(digest="sha256:2" if is_edited else "sha256:1", size_bytes=1)
     row = Image(id="", name="shop/web", tag="latest", digest=f"sha256:{'1' * 64}", blobs=(config,))
     project.list_images.return_value = (row,)
-    digest = project.deploy_file("plan_file").rpartition("@")[2]
+    digest = project.deploy_file("plan_file", run_commands=True).rpartition("@")[2]
     assert digest == (UNPUSHED_DIGEST if is_edited else row.digest)
     project.send.assert_not_called()
+
+
+def test_plan_builds_nothing_by_default(project: Project) -> None:
+    project.list_images.return_value = (Image(id="", name="shop/web", tag="latest", digest=""),)
+    project.deploy.return_value = PlanStackResponse()
+    assert project.deploy_file("plan_file").endswith(UNPUSHED_DIGEST)
+    deployed = map_images(project.deploy.call_args.args[0].services[0], lambda _: IMAGE)
+    project.get.side_effect = lambda name: Stack(
+        id=cast("Any", "1"), name=name, spec=StackSpec(name=name, services=(deployed,))
+    )
+    assert project.deploy_file("plan_file") == IMAGE
+    assert project.builds() == []

@@ -220,7 +220,8 @@ def _create_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> 
             request_id="", spec=config, stack=stack, versioned=True
         )
         names["config", config.name] = create_config(tx, config_request, new_id).config.name
-    for secret in request.secrets:
+    names |= _find_deployed_secrets(tx, stack, request.unknown_secrets)
+    for secret in (item for item in request.secrets if ("secret", item.name) not in names):
         secret_request = CreateSecretRequest(
             request_id="", spec=secret, stack=stack, versioned=True
         )
@@ -243,6 +244,20 @@ def _create_files(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> 
         return replace(spec, task=replace(spec.task, run=run))
 
     return replace(spec, services=tuple(map(with_versioned_names, spec.services)))
+
+
+def _find_deployed_secrets(
+    tx: Transaction, name: str, families: Sequence[str]
+) -> dict[tuple[str, str], str]:
+    """Return the names of the latest versions of these secrets that a stack's spec uses."""
+    stack = tx.named(Stack, name) if families else None
+    uses = (use for spec in (stack.spec.services if stack else ()) for use in spec.task.run.secrets)
+    rows = filter(None, (tx.named(Secret, use.name) for use in uses))
+    return {
+        ("secret", row.family): row.name
+        for row in sorted(rows, key=lambda row: row.version)
+        if row.stack == name and row.family in families
+    }
 
 
 def _plan_service(
