@@ -73,8 +73,9 @@ def release_identity(spec: ServiceSpec) -> tuple[TaskSpec, tuple[Port, ...], boo
             secrets=_sorted_files(spec.task.run.secrets),
         ),
     )
-    host_ports = tuple(port for port in spec.ports if port.mode is PortMode.HOST)
-    return task, host_ports, is_on_ingress(spec)
+    # A task does not depend on the address families that its node listens on.
+    host_ports = (replace(p, host_ip=p.single_ip) for p in spec.ports if p.mode is PortMode.HOST)
+    return task, tuple(dict.fromkeys(host_ports)), is_on_ingress(spec)
 
 
 def with_preserved_fields(

@@ -53,7 +53,7 @@ def advise_override(spec: ServiceSpec, stack: str, usage: str = ANY_PROJECT) -> 
         ]
     if any(port.proxy_protocol is not ProxyProtocol.NONE for port in dropped):
         lines.append("# The router sends X-Forwarded-For, so turn off the PROXY protocol.")
-    if web.host_ip:
+    if web.single_ip:
         lines.append(f"# The router is reachable on all addresses, not only on {web.host_ip}.")
     key = spec.name.removeprefix(f"{stack}_")
     body = textwrap.indent("\n".join(lines), "    ")

@@ -321,13 +321,17 @@ def _target(node: Node, key: str) -> str:
     return parts[1] if is_path else parts[0]
 
 
+# Compose merges a port that has no host address with one that has this address.
+_ANY_HOST = "0.0.0.0"
+
+
 def _ports(items: tuple[Node, ...]) -> Iterator[tuple[Path, Node]]:
     """Yield each port with its merge key: target, published port, protocol and host address."""
     for item in items:
         if isinstance(item, Mapping):
             protocol = _text(item, "protocol").lower() or "tcp"
             published, target = _text(item, "published"), _text(item, "target")
-            yield (target, published, protocol, _text(item, "host_ip")), item
+            yield (target, published, protocol, _text(item, "host_ip") or _ANY_HOST), item
         elif isinstance(item, Scalar):
             try:
                 ports = parse_short_ports(item.text.strip())
@@ -341,7 +345,7 @@ def _ports(items: tuple[Node, ...]) -> Iterator[tuple[Path, Node]]:
                 before = f"{host if port.host_ip else ''}{published}"
                 text = f"{before}{':' if before else ''}{target}/{protocol}"
                 single = item if len(ports) == 1 else replace(item, text=text, is_plain=False)
-                yield (target, published, protocol, port.host_ip), single
+                yield (target, published, protocol, port.host_ip or _ANY_HOST), single
         else:
             yield ("", str(item.mark)), item
 

@@ -15,25 +15,23 @@ from skep.stackfile.warnings import Impact
 _HEADER = "x-proxy-protocol."
 _HEADER_OPTIONS = tuple(option for option in PORTS.options if option.key.startswith(_HEADER))
 
-_IPV6_WILDCARDS = ("[::]:", ":::")
-
 PlacedPort = tuple[Port, Cursor]
 
 
 def read_ports(cursor: Cursor) -> list[PlacedPort]:
     """Read the published ports, each with its position in the file."""
     ports: list[PlacedPort] = []
-    listed: dict[bool, set[Port]] = {False: set(), True: set()}
     for item in cursor.items():
-        added = item.attempt_list(_read)
-        # A port listens on both IPv4 and IPv6, which Compose files may list separately.
-        is_ipv6 = item.is_scalar and added and item.text().lstrip().startswith(_IPV6_WILDCARDS)
-        repeated = listed[not is_ipv6]
-        ports += [(port, item) for port in added if port not in repeated]
-        listed[bool(is_ipv6)].update(added)
+        ports += [(port, item) for port in item.attempt_list(_read)]
         if len(ports) > PORT_LIMIT:
             raise item.error(f"too many ports: a service can publish at most {PORT_LIMIT}")
-    return ports
+    # A port without an address includes IPv6, which Compose files may list separately.
+    listed = {port for port, _ in ports}
+    return [
+        (port, item)
+        for port, item in ports
+        if port.host_ip != "::" or replace(port, host_ip="") not in listed
+    ]
 
 
 def _read(item: Cursor) -> list[Port]:

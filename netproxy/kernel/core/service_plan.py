@@ -97,7 +97,8 @@ def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan
             for address in _addresses((e,), ingress.network_id)
         )
         if candidates or not is_host:
-            for host in (port.host_ip,) if port.host_ip else context.hosts:
+            hosts = (host for host in context.hosts if port.host_ip in ("", host))
+            for host in (port.single_ip,) if port.single_ip else hosts:
                 listeners.append(listener(service, port, (host, port.published), candidates))
     if isinstance(service, HeldService):
         listeners = [_forward_to_holder(service, item) for item in listeners]

@@ -18,7 +18,7 @@ from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints, prefer_healthy
 from skep.domain.messages.netproxy_errors import NetproxyError, port_error, service_error
 from skep.domain.rows.objects import Vip
-from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
+from skep.domain.spec.service import WILDCARDS, Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Rejected
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.holding import HOLDER_HOST, HOLDER_ID, HeldService
@@ -128,7 +128,10 @@ class ListenerTable:
             # The allocator may not have assigned a port yet.
             if port.published is None or not (local or port.mode is PortMode.INGRESS):
                 continue
-            yield listener(service, port, (port.host_ip or self._host, port.published), backends)
+            # The node listens on one address, so the wildcard of the other family has none.
+            if port.host_ip in WILDCARDS and (":" in port.host_ip) != (":" in self._host):
+                continue
+            yield listener(service, port, (port.single_ip or self._host, port.published), backends)
         for vip in vips:
             for port in _inner_ports(service):
                 yield listener(service, port, (vip, port.target), candidates)
@@ -175,7 +178,7 @@ def listener(
         candidates=candidates,
         sends_proxy=_PROXY_VERSIONS[port.proxy_protocol],
         accepts_proxy=port.accepts_proxy_protocol,
-        is_shared=bool(port.host_ip),
+        is_shared=bool(port.single_ip),
     )
 
 

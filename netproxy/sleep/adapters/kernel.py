@@ -69,7 +69,7 @@ class KernelSockets:
         self._ingress = next((n for n in snapshot.networks.values() if n.is_ingress), None)
         ports = gate.service.ports
         local = self._local.listen(gate, {*(port.target for port in ports), *gate.service.routed})
-        published = {port.target for port in ports if not port.host_ip}
+        published = {port.target for port in ports if not port.single_ip}
         if self._forwarded and self._ingress and self._forwarded.host != self._ingress.gateway:
             self._forwarded.close()
             self._forwarded = None

@@ -283,7 +283,7 @@ def published_addresses(port: Port, hosts: list[str]) -> list[tuple[str, int]]:
     """
     if port.published is None or port.protocol is not Protocol.TCP:
         return []
-    return [(host, port.published) for host in ([port.host_ip] if port.host_ip else hosts)]
+    return [(host, port.published) for host in ([port.single_ip] if port.single_ip else hosts)]
 
 
 async def _wait_until_open(closed: set[tuple[str, int]]) -> None:

@@ -394,16 +394,16 @@ def check_request_id(request: Struct) -> None:
 # Port conflicts within a service or stack. TCP and UDP ports with the same number do not conflict.
 def check_ports(spec: ServiceSpec, field: str) -> None:
     """Raise Rejected if a service's ports conflict with each other."""
-    published: dict[tuple[int, Protocol], set[str]] = {}
+    published: dict[tuple[int, Protocol], list[Port]] = {}
     for index, port in enumerate(spec.ports):
         if port.published is None:
             continue
         _check_not_reserved(port, f"{field}.ports[{index}].published")
-        addresses = published.setdefault((port.published, port.protocol), set())
-        if addresses and (not port.host_ip or "" in addresses or port.host_ip in addresses):
+        others = published.setdefault((port.published, port.protocol), [])
+        if any(ports_overlap(port, other) for other in others):
             message = f"port {port.published}/{port.protocol.value} is published twice"
             raise invalid_field(f"{field}.ports[{index}].published", message)
-        addresses.add(port.host_ip)
+        others.append(port)
     seen: set[ExposedPort] = set()
     for index, exposed in enumerate(spec.exposed):
         if exposed in seen:
@@ -429,7 +429,9 @@ def _check_not_reserved(port: Port, field: str) -> None:
 
 def ports_overlap(port: Port, other: Port) -> bool:
     """Return whether two ports with the same number conflict within a single service."""
-    return not (port.host_ip and other.host_ip) or port.host_ip == other.host_ip
+    if port.host_ip and other.host_ip and (":" in port.host_ip) != (":" in other.host_ip):
+        return False
+    return not (port.single_ip and other.single_ip) or port.host_ip == other.host_ip
 
 
 def ports_collide(port: Port, other: Port) -> bool:

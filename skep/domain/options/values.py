@@ -218,14 +218,14 @@ def port_range(text: str) -> range:
 
 
 def host_ip(text: str) -> str:
-    """Parse and normalize a host address to listen on. Return "" for all addresses."""
+    """Parse and normalize a host address to listen on."""
     try:
         address = ipaddress.ip_address(text)
     except ValueError:
         raise BadValue(
             f"invalid IP address '{text[:40]}': expected a value such as '127.0.0.1'"
         ) from None
-    return "" if address.is_unspecified else str(address)
+    return str(address)
 
 
 def name_problem(kind: str, name: str) -> str:

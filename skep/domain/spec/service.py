@@ -124,6 +124,10 @@ class RestartCondition(enum.Enum):
     ANY = "any"
 
 
+WILDCARDS = ("0.0.0.0", "::")
+"""The host addresses that stand for all IPv4 addresses, and for all IPv6 addresses."""
+
+
 class Port(Struct, frozen=True, kw_only=True):
     """A published port."""
 
@@ -142,9 +146,16 @@ class Port(Struct, frozen=True, kw_only=True):
     accepts_proxy_protocol: bool = False
     """Clients are load balancers that send a PROXY protocol header."""
     host_ip: str = ""
-    """If set, only nodes that have this address listen, and only on this address."""
+    """If set, only nodes that have this address listen, and only on this address. "0.0.0.0"
+    stands for all IPv4 addresses, and "::" for all IPv6 addresses.
+    """
     app_protocol: str = ""
     """The application protocol, such as "http". Informational only."""
+
+    @property
+    def single_ip(self) -> str:
+        """The `host_ip`, or "" if it is a wildcard."""
+        return "" if self.host_ip in WILDCARDS else self.host_ip
 
 
 class ExposedPort(Struct, frozen=True, kw_only=True):

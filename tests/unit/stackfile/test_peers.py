@@ -110,8 +110,10 @@ def test_network_warning_names_the_consequence(network: str, expected: str) -> N
 
 
 def test_port_listed_for_both_address_families_is_published_once() -> None:
-    stack = load("services: {a: {image: x, ports: ['0.0.0.0:80:80', '[::]:80:80']}}")
+    stack = load("services: {a: {image: x, ports: ['80:80', '[::]:80:80']}}")
     assert len(stack.spec.services[0].ports) == 1
+    stack = load("services: {a: {image: x, ports: ['0.0.0.0:80:80', '[::]:80:80']}}")
+    assert [port.host_ip for port in stack.spec.services[0].ports] == ["0.0.0.0", "::"]
 
 
 def test_dotted_service_is_distinct_from_similar_names() -> None:

@@ -70,7 +70,7 @@ class UrlFinder:
                 )
 
     def _select_host(self, service: Service, port: Port) -> str:
-        if is_plain_ip(port.host_ip) and port.host_ip not in ("0.0.0.0", "::"):
+        if is_plain_ip(port.single_ip):
             return port.host_ip
         if port.mode is PortMode.INGRESS:
             return next(iter(self._hosts.values()), "")
