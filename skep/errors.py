@@ -124,6 +124,11 @@ NEW_STORAGE = "new-storage"
 NEW_STORAGE_ADVICE = "; if this is intended, confirm it with accept_new_storage"
 """Ends the message of that error. Front ends that can ask the user omit it."""
 
+PUBLIC_PORTS = "public-ports"
+"""The error detail of a change that is only made with `accept_public_ports`."""
+PUBLIC_PORTS_ADVICE = "; if this is intended, confirm it with accept_public_ports"
+"""Ends the message of that error. Front ends that can ask the user omit it."""
+
 DUPLICATE = "duplicate"
 """The error detail indicating that the calling machine is a duplicate of a node. Its value is
 `skep.domain.messages.joining.FORMER_NODE` if the machine previously acted as that node.

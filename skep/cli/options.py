@@ -124,6 +124,7 @@ class RolloutOptions(WaitOptions):
     quiet: bool
     ignore_budget: bool = False
     accept_new_storage: bool = False
+    yes: bool = False
 
 
 class ChoiceOptions(Options):

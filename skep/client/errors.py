@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from skep.domain.messages.control import ServiceView
-from skep.errors import NEW_STORAGE, CallError, Code
+from skep.errors import NEW_STORAGE, PUBLIC_PORTS, CallError, Code
 
 if TYPE_CHECKING:
     from skep.domain.rows.operations import Operation
@@ -61,6 +61,11 @@ class FailedPrecondition(ClientError):
     def needs_confirmation(self) -> bool:
         """Whether the request was rejected because it did not set `accept_new_storage`."""
         return NEW_STORAGE in self.details
+
+    @property
+    def opens_database(self) -> bool:
+        """Whether the request was rejected because it did not set `accept_public_ports`."""
+        return PUBLIC_PORTS in self.details
 
 
 class PermissionDenied(ClientError):

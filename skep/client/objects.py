@@ -423,7 +423,11 @@ class Services(ResourceClient):
         return await self._snapshot(ListServicesRequest(stack=stack, allow_stale=allow_stale), None)
 
     async def create(
-        self, spec: ServiceSpec, *, resolve_image: ResolveImage = ResolveImage.CHANGED
+        self,
+        spec: ServiceSpec,
+        *,
+        resolve_image: ResolveImage = ResolveImage.CHANGED,
+        accept_public_ports: bool = False,
     ) -> Service:
         """Create a service, without waiting for its tasks to start.
 
@@ -431,6 +435,7 @@ class Services(ResourceClient):
             spec: The service's spec.
             resolve_image: When to resolve image tags to digests by querying the registry. This can
                 take up to 2.5 seconds.
+            accept_public_ports: Confirm that a database's port opens on a public address.
 
         Returns:
             The new service. If the image could not be resolved, `image_problem` has the reason.
@@ -449,7 +454,10 @@ class Services(ResourceClient):
             await cluster.wait_converged([service.id], timeout_s=60)
         """
         request = CreateServiceRequest(
-            request_id=self._caller.ids.new_id(), spec=spec, resolve_image=resolve_image
+            request_id=self._caller.ids.new_id(),
+            spec=spec,
+            resolve_image=resolve_image,
+            accept_public_ports=accept_public_ports,
         )
         return await self._caller.call("CreateService", request, Service)
 
@@ -500,7 +508,7 @@ class Services(ResourceClient):
             ServiceSpec(name=name, replicas=replicas, task=task, ports=published)
         )
 
-    async def update(
+    async def update(  # noqa: PLR0913 - independent options
         self,
         ref: str,
         spec: ServiceSpec,
@@ -508,6 +516,7 @@ class Services(ResourceClient):
         version: int | None = None,
         resolve_image: ResolveImage = ResolveImage.CHANGED,
         accept_new_storage: bool = False,
+        accept_public_ports: bool = False,
     ) -> Service:
         """Replace a service's spec, without waiting for the rollout.
 
@@ -517,6 +526,7 @@ class Services(ResourceClient):
             version: If set, apply the change only if the service is still at this version.
             resolve_image: When to resolve image tags to digests by querying the registry.
             accept_new_storage: Confirm that other storage takes the place of a service's data.
+            accept_public_ports: Confirm that a database's port opens on a public address.
 
         Returns:
             The updated service.
@@ -538,6 +548,7 @@ class Services(ResourceClient):
             version=version,
             resolve_image=resolve_image,
             accept_new_storage=accept_new_storage,
+            accept_public_ports=accept_public_ports,
         )
         return await self._caller.call("UpdateService", request, Service)
 
@@ -548,6 +559,7 @@ class Services(ResourceClient):
         *,
         resolve_image: ResolveImage = ResolveImage.CHANGED,
         accept_new_storage: bool = False,
+        accept_public_ports: bool = False,
     ) -> Service:
         """Read, edit and write back a service's spec, retrying on conflicts.
 
@@ -560,6 +572,7 @@ class Services(ResourceClient):
                 function, and is called again on each retry.
             resolve_image: When to resolve image tags to digests by querying the registry.
             accept_new_storage: Confirm that other storage takes the place of a service's data.
+            accept_public_ports: Confirm that a database's port opens on a public address.
 
         Returns:
             The updated service.
@@ -592,6 +605,7 @@ class Services(ResourceClient):
                     version=service.version,
                     resolve_image=resolve_image,
                     accept_new_storage=accept_new_storage,
+                    accept_public_ports=accept_public_ports,
                 )
             except Conflict:
                 if attempt == CHANGE_ATTEMPTS:

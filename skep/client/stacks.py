@@ -183,6 +183,7 @@ class Stacks(StackLifecycle):
         all_errors: bool = False,
         choices: FileChoices = NO_CHOICES,
         accept_new_storage: bool = False,
+        accept_public_ports: bool = False,
         no_recreate: bool = False,
         up: UpOptions | None = None,
         run: StartOneOffRequest | None = None,
@@ -224,6 +225,7 @@ class Stacks(StackLifecycle):
                 those on its node. Paths are relative to the project directory.
             accept_new_storage: Confirm that other storage takes the place of a service's data.
                 Otherwise, such a deploy raises FailedPrecondition with `needs_confirmation`.
+            accept_public_ports: Confirm that a database's port opens on a public address.
             no_recreate: Only create missing services, and start those that are stopped or have
                 failed. Existing services keep their specs, and the files in their volumes.
             up: Recreate services, run exited services again, or start nothing, as `skep up` can.
@@ -264,6 +266,7 @@ class Stacks(StackLifecycle):
             promotion=promotion,
             choices=choices,
             accept_new_storage=accept_new_storage,
+            accept_public_ports=accept_public_ports,
             message=message,
             git_commit=git_commit,
             is_dirty=is_dirty,
@@ -303,6 +306,7 @@ class Stacks(StackLifecycle):
         keep_images: bool = False,
         choices: FileChoices = NO_CHOICES,
         accept_new_storage: bool = False,
+        accept_public_ports: bool = False,
     ) -> DeployStackResponse:
         """Deploy a stack from stack files, like `skep stack deploy --detach`.
 
@@ -329,6 +333,7 @@ class Stacks(StackLifecycle):
             keep_images: Use the images that the services are running instead of those specified.
             choices: Which version of a file in a writable mount wins; see `deploy`.
             accept_new_storage: Confirm that other storage takes the place of a service's data.
+            accept_public_ports: Confirm that a database's port opens on a public address.
 
         Returns:
             The stack, and which services were created, updated, removed or kept.
@@ -369,6 +374,7 @@ class Stacks(StackLifecycle):
                 lifetime_s=lifetime_s if preview else None,
                 choices=choices,
                 accept_new_storage=accept_new_storage,
+                accept_public_ports=accept_public_ports,
                 preview=preview_spec,
                 message=message,
                 git_commit=checkout.commit,
@@ -538,6 +544,7 @@ class Stacks(StackLifecycle):
         resolve_image: ResolveImage = ResolveImage.CHANGED,
         *,
         accept_new_storage: bool = False,
+        accept_public_ports: bool = False,
     ) -> DeployStackResponse:
         """Deploy a new spec for one service of a stack, after running its `pre_start` steps.
 
@@ -549,6 +556,7 @@ class Stacks(StackLifecycle):
             resolve_image: When to resolve image tags to digests by querying the registry. `ALWAYS`
                 applies to this service and to the jobs that share its image.
             accept_new_storage: Confirm that other storage takes the place of a service's data.
+            accept_public_ports: Confirm that a database's port opens on a public address.
 
         Returns:
             The stack, and which services were updated.
@@ -572,6 +580,7 @@ class Stacks(StackLifecycle):
             resolve_image=resolve_image,
             partial=partial,
             accept_new_storage=accept_new_storage,
+            accept_public_ports=accept_public_ports,
         )
 
     async def plan(  # noqa: PLR0913 - the arguments of `deploy`

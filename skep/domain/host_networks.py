@@ -12,10 +12,15 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from ipaddress import IPv4Address, IPv4Network, collapse_addresses
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, collapse_addresses
+
+from skep.domain.address import is_public
 
 ADDRESSES_ATTRIBUTE = "network.addresses"
 """The node's IPv4 addresses, separated by spaces."""
+
+IPV6_ATTRIBUTE = "network.ipv6-addresses"
+"""The node's global IPv6 addresses, separated by spaces. Absent if it has none."""
 
 ROUTES_ATTRIBUTE = "network.routes"
 """The ranges that the node's machine uses apart from Skep, separated by spaces."""
@@ -59,8 +64,13 @@ ROUTES_LIMIT = 64
 
 
 def format_addresses(addresses: Iterable[str]) -> str:
-    """Return the value of `ADDRESSES_ATTRIBUTE`."""
-    return " ".join(list(addresses)[:ADDRESSES_LIMIT])
+    """Return the value of `ADDRESSES_ATTRIBUTE` or `IPV6_ATTRIBUTE`.
+
+    If there are too many addresses, as with many container networks, public ones are preferred.
+    """
+    addresses = list(addresses)
+    kept = sorted(addresses, key=is_public, reverse=True)[:ADDRESSES_LIMIT]
+    return " ".join(address for address in addresses if address in kept)
 
 
 def parse_addresses(text: str) -> tuple[str, ...]:
@@ -70,6 +80,17 @@ def parse_addresses(text: str) -> tuple[str, ...]:
         with contextlib.suppress(ValueError):
             address = IPv4Address(word)
             if not (address.is_loopback or address.is_multicast or address.is_unspecified):
+                addresses.append(str(address))
+    return tuple(addresses)
+
+
+def parse_ipv6_addresses(text: str) -> tuple[str, ...]:
+    """Return the unicast addresses in a value of `IPV6_ATTRIBUTE`."""
+    addresses = []
+    for word in text.split(maxsplit=ADDRESSES_LIMIT)[:ADDRESSES_LIMIT]:
+        with contextlib.suppress(ValueError):
+            address = IPv6Address(word)
+            if not (address.is_reserved or address.is_multicast or address.scope_id):
                 addresses.append(str(address))
     return tuple(addresses)
 

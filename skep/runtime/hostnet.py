@@ -1,4 +1,4 @@
-"""Reads this machine's IPv4 addresses, routes, name servers and container networks.
+"""Reads this machine's addresses, IPv4 routes, name servers and container networks.
 
 Routes come from netlink, because /proc/net/route lists only the main table, and VPN clients such as
 Tailscale use other tables. All functions block, and use the calling thread's network namespace.
@@ -14,7 +14,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Address
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,6 +41,8 @@ _GET_ADDRESS, _GET_RULE, _LAST_CONTROL_MESSAGE = 22, 34, 15
 _ADDRESS = struct.Struct("=4BI")
 _TO_TABLE, _MAIN_TABLE, _INVERTED = 1, 254, 0x2
 _DESTINATION, _INTERFACE, _GATEWAY = 1, 4, 5
+# From linux/if_addr.h. An address with a peer has its own in `_LOCAL_ADDRESS`.
+_LOCAL_ADDRESS, _GLOBAL_SCOPE = 2, 0
 _TIMEOUT_S = 10.0
 
 
@@ -83,6 +85,18 @@ def list_addresses(routes: Iterable[Route]) -> list[str]:
         and route.interface not in SKEP_INTERFACES
     }
     return [str(address) for address in sorted(addresses) if not address.is_loopback]
+
+
+def list_ipv6_addresses() -> list[str]:
+    """Return this machine's IPv6 addresses of global scope. Raises OSError."""
+    addresses = set()
+    for message in _request(_GET_ADDRESS, _DUMP, _ADDRESS.pack(socket.AF_INET6, 0, 0, 0, 0)):
+        family, _, _, scope, _ = _ADDRESS.unpack_from(message)
+        # A kernel without IPv6 responds with the addresses of the other families.
+        if family == socket.AF_INET6 and scope == _GLOBAL_SCOPE:
+            values = _parse_attributes(message, _ADDRESS.size)
+            addresses.add(IPv6Address(values.get(_LOCAL_ADDRESS) or values[_DESTINATION]))
+    return list(map(str, sorted(addresses)))
 
 
 def list_used_networks(routes: Iterable[Route]) -> dict[IPv4Network, str]:

@@ -61,9 +61,9 @@ def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
 
 
 def is_dangerous(plan: PlanStackResponse) -> bool:
-    """Return whether a deploy removes a service, or starts one without its data."""
+    """Return whether a deploy removes a service, starts one without data, or opens a database."""
     changes = (service.change for service in plan.services)
-    return plan.has_new_storage or PlannedChange.REMOVE in changes
+    return plan.has_new_storage or plan.opens_database or PlannedChange.REMOVE in changes
 
 
 async def _read_storage_notes(cluster: Cluster, plan: PlanStackResponse) -> list[str]:

@@ -22,6 +22,7 @@ _TITLES_AND_PAGES = {
     ChecklistTopic.HTTPS: ("HTTPS", "/hosts"),
     ChecklistTopic.DISK: ("Disk space", "/nodes"),
     ChecklistTopic.CREDENTIALS: ("Credentials", "/users"),
+    ChecklistTopic.PORTS: ("Public ports", "/networks"),
 }
 
 

@@ -264,7 +264,13 @@ async def deploy(cluster: Cluster, params: Params) -> Plan:
         is_dangerous=is_dangerous(plan),
         starts=await list_members(cluster, stack.spec.name, plan.services),
         details={"stack": stack.spec.name, "services": services, "warnings": warnings},
-        apply=lambda: send(partial(cluster.stacks.deploy, accept_new_storage=plan.has_new_storage)),
+        apply=lambda: send(
+            partial(
+                cluster.stacks.deploy,
+                accept_new_storage=plan.has_new_storage,
+                accept_public_ports=plan.opens_database,
+            )
+        ),
     )
 
 

@@ -28,6 +28,7 @@ from skep.domain.host_networks import (
     ADDRESSES_ATTRIBUTE,
     EGRESS_CONFLICTS_ATTRIBUTE,
     INGRESS_CONFLICTS_ATTRIBUTE,
+    IPV6_ATTRIBUTE,
     ROUTES_ATTRIBUTE,
     format_addresses,
     format_routes,
@@ -295,8 +296,10 @@ def host_notes() -> Pairs:
             (EGRESS_CONFLICTS_ATTRIBUTE, hostnet.EGRESS_INTERFACE),
         )
     )
+    ipv6 = format_addresses(hostnet.list_ipv6_addresses())
     return (
         (ADDRESSES_ATTRIBUTE, format_addresses(hostnet.list_addresses(routes))),
+        *([(IPV6_ATTRIBUTE, ipv6)] if ipv6 else ()),
         (ROUTES_ATTRIBUTE, format_routes(used)),
         *((name, ranges) for name, ranges in conflicts if ranges),
     )

@@ -100,7 +100,10 @@ class WriteHandlers:
         created = await self._call(
             f"{CONTROL}CreateService",
             control.CreateServiceRequest(
-                request_id=self._new_id(), spec=spec, stack=requests.stack_from_labels(spec.labels)
+                request_id=self._new_id(),
+                spec=spec,
+                stack=requests.stack_from_labels(spec.labels),
+                accept_public_ports=True,  # Docker's clients cannot confirm, but print warnings.
             ),
             Service,
         )
@@ -158,6 +161,7 @@ class WriteHandlers:
             version=service.version,
             stack=current_stack or requests.stack_from_labels(spec.labels),
             accept_new_storage=accept_new_storage,
+            accept_public_ports=True,
         )
         return (await self._call(f"{CONTROL}UpdateService", update, Service)).notes
 

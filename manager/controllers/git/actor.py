@@ -177,7 +177,11 @@ class GitController(Reconciler):
         try:
             # The transaction checks the confirmation that is stored in the source instead.
             await stacks.deploy(
-                **options, message=subject, git_commit=read.head.commit, accept_new_storage=True
+                **options,
+                message=subject,
+                git_commit=read.head.commit,
+                accept_new_storage=True,
+                accept_public_ports=True,
             )
         except ClientError as error:
             return attempts.classify_error(to_call(error), options["spec"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from skep.cli.cluster.session import POLL_INTERVAL_S
@@ -20,7 +21,7 @@ from skep.domain.messages.planning import PlanTeardownResponse
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
-from skep.errors import NEW_STORAGE_ADVICE
+from skep.errors import NEW_STORAGE_ADVICE, PUBLIC_PORTS_ADVICE
 from skep.explain.text import short_id
 
 T = TypeVar("T")
@@ -54,6 +55,7 @@ def confirm_new_storage() -> None:
 
 async def send_confirmed(send: Callable[..., Awaitable[T]], options: RolloutOptions) -> T:
     """Call a method that takes `accept_new_storage`, and prompt if the managers require it."""
+    send = partial(send_publishing, send, options)
     try:
         return await send(accept_new_storage=options.accept_new_storage)
     except FailedPrecondition as error:
@@ -62,6 +64,21 @@ async def send_confirmed(send: Callable[..., Awaitable[T]], options: RolloutOpti
         output.warn(error.message.removesuffix(NEW_STORAGE_ADVICE))
     confirm_new_storage()
     return await send(accept_new_storage=True)
+
+
+async def send_publishing(
+    send: Callable[..., Awaitable[T]], options: RolloutOptions, **arguments: bool
+) -> T:
+    """Call a method, and prompt if the managers require `accept_public_ports`."""
+    try:
+        return await send(**arguments)
+    except FailedPrecondition as error:
+        if not error.opens_database:
+            raise
+        if not options.yes:
+            output.warn(error.message.removesuffix(PUBLIC_PORTS_ADVICE))
+            _prompt("Publish it anyway?", "nothing was changed", "--yes")
+    return await send(**arguments, accept_public_ports=True)
 
 
 def note_kept(selection: PlanTeardownResponse, options: ClusterOptions) -> None:

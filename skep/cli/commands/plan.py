@@ -205,6 +205,8 @@ def _summary_lines(response: PlanStackResponse) -> Iterator[str]:
         yield f"would keep {name}, which is no longer in the stack; use --prune to remove it"
     if response.has_new_storage:
         yield "the new storage would need a confirmation or --accept-new-storage"
+    if response.opens_database:
+        yield "the database's public port would need a confirmation or --yes"
     if response.uncompared:
         subjects = printable(", ".join(response.uncompared))
         yield f"not compared: {subjects}; if you trust the files, add --run-commands"

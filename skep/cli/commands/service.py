@@ -113,7 +113,8 @@ def create(options: ServiceCreateOptions) -> None:
         spec = flags.build_spec(options, engine)
         resolve_image = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.AUTO
         with _map_errors_to_flags(is_new=True):
-            service = await cluster.services.create(spec, resolve_image=resolve_image)
+            send = partial(cluster.services.create, spec, resolve_image=resolve_image)
+            service = await deletion.send_publishing(send, options)
         _warn_of_image_problems(service)
         await _warn_of_conflicts(cluster, service)
         print(service.id, flush=True)

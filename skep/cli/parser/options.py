@@ -261,6 +261,11 @@ def storage_confirmation(command: Parser) -> None:
     command.switch("--accept-new-storage", text)
 
 
+def port_confirmation(command: Parser) -> None:
+    """Add --yes to a command that asks nothing else."""
+    command.switch("-y --yes", "do not prompt before publishing a database on a public address")
+
+
 def wait_only_flags(command: Parser) -> Parser:
     """Add the common flags for `wait` commands."""
     text = "how long to wait (default: based on the update policies)"

@@ -27,6 +27,7 @@ from skep.cli.parser.options import (
     docker_details,
     listing,
     log_flags,
+    port_confirmation,
     seconds,
     service_filter,
     stale,
@@ -162,6 +163,7 @@ def _create(create: Parser) -> None:
     create.argument("command", "COMMAND", text, nargs="*")
     create.set_defaults(needs_command=False, is_rest_command=True)
     create.switch("-q --quiet", "only print the service ID")
+    port_confirmation(create)
 
 
 def _update(update: Parser) -> None:
@@ -177,6 +179,7 @@ def _update(update: Parser) -> None:
     update.add_argument("--force", action="store_true", default=None, help=text)
     budget_override(update, has_force=True)
     storage_confirmation(update)
+    port_confirmation(update)
     update.switch("--rollback", "roll back to the previous spec")
     update.epilog = (
         "To replace the command, specify it after '--'. Run without changes to resume a paused "

@@ -25,6 +25,7 @@ from skep.cli.parser.options import (
     budget_override,
     command,
     listing,
+    port_confirmation,
     seconds,
     service_filter,
     stale,
@@ -187,7 +188,6 @@ class StackDeployOptions(RolloutOptions, StackChangeOptions):
     """Options for `skep up` and `skep stack deploy`."""
 
     keep: bool = False
-    yes: bool = False
     message: str = ""
     expires: float | None = None
     build_only: bool = False
@@ -208,7 +208,7 @@ def add_deploy_flags(deploy: Parser) -> None:
     deploy.argument("services", "SERVICE", "only deploy these services", nargs="*")
     deploy.switch("--no-deps", "do not also deploy the dependencies of the named services")
     deploy.switch("-q --quiet", "suppress progress output")
-    deploy.switch("-y --yes", "do not ask if the last release came from another working copy")
+    deploy.switch("-y --yes", "do not ask about another working copy or a public database port")
     text = "keep the changes if the deploy fails, instead of rolling them back"
     deploy.switch("--keep", text)
     budget_override(deploy)
@@ -246,6 +246,7 @@ def _add_promote_command(stack: Subparsers) -> None:
     promote.switch("--prune", "remove services that are no longer in the stack file")
     budget_override(promote)
     storage_confirmation(promote)
+    port_confirmation(promote)
     promote.switch("-q --quiet", "suppress progress output")
 
 

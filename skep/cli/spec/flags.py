@@ -54,6 +54,7 @@ _NON_SPEC_OPTIONS = frozenset(
         "no_resolve_image",
         "ignore_budget",
         "accept_new_storage",
+        "yes",
     ]
 )
 # Subfields that are omitted from errors, because the message already identifies them.

@@ -17,7 +17,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from skep.domain.address import AGENT_METRICS_PORT, CONTROL_PORT, NETPROXY_METRICS_PORT, RAFT_PORT
+from skep.domain.address import (
+    AGENT_METRICS_PORT,
+    CONTROL_PORT,
+    MANAGER_METRICS_PORT,
+    NETPROXY_METRICS_PORT,
+    RAFT_PORT,
+)
 from skep.domain.spec.service import PROCESS
 from skep.errors import Rejected
 from skep.explain.text import pluralize
@@ -63,7 +69,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
 
     control: int = CONTROL_PORT
     raft: int = RAFT_PORT
-    manager_metrics: int = 7413
+    manager_metrics: int = MANAGER_METRICS_PORT
     agent_metrics: int = AGENT_METRICS_PORT
     netproxy_metrics: int = NETPROXY_METRICS_PORT
 

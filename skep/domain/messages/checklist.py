@@ -19,6 +19,7 @@ class ChecklistTopic(enum.Enum):
     HTTPS = "https"
     DISK = "disk"
     CREDENTIALS = "credentials"
+    PORTS = "ports"
 
 
 class ChecklistResult(enum.Enum):

@@ -278,6 +278,8 @@ class CreateServiceRequest(Struct, frozen=True, kw_only=True):
     """The service's stack, for clients such as Docker that deploy a stack one service at a time.
     Requests within 30 seconds of each other form one stack revision.
     """
+    accept_public_ports: bool = False
+    """See `DeployStackRequest.accept_public_ports`."""
 
 
 class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
@@ -294,6 +296,8 @@ class UpdateServiceRequest(Struct, frozen=True, kw_only=True):
     stack: str = ""
     accept_new_storage: bool = False
     """See `DeployStackRequest.accept_new_storage`."""
+    accept_public_ports: bool = False
+    """See `DeployStackRequest.accept_public_ports`."""
 
 
 class PromoteServiceRequest(Struct, frozen=True, kw_only=True):
@@ -746,6 +750,11 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     """The host paths of `run` that must be the client's own files, with their identities. See
     `skep.runtime.fileidentity`.
     """
+    accept_public_ports: bool = False
+    """Confirm that the usual port of a database or cache becomes open on a public address. Unless
+    the port has a `host_ip`, such a change otherwise fails with FAILED_PRECONDITION and the detail
+    "public-ports". A rollback needs no confirmation.
+    """
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -839,6 +848,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """The `unchanged` services that `no_recreate` has started."""
     run_id: str = ""
     """The one-off run that the request has started."""
+    opens_database: bool = False
+    """Whether the deploy needed `accept_public_ports`."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

@@ -129,6 +129,8 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """Pass it as `DeployStackRequest.approval` to apply only this plan."""
     uncompared: tuple[str, ...] = ()
     """What the client could not compare without running a command, such as "secret db"."""
+    opens_database: bool = False
+    """Whether the deploy needs `accept_public_ports`. `spec_notes` has the reason."""
 
 
 class SelectedService(Struct, frozen=True, kw_only=True):

@@ -101,7 +101,7 @@ def test_page_has_the_same_items_commands_and_limits() -> None:
 def test_local_cluster_gets_one_line_unless_a_disk_is_full(shell: Shell) -> None:
     assert (shell.skep("cluster status"), shell.err) == (0, "")
     assert shell.out.splitlines()[-1].startswith(
-        "production checklist: 5 of 8 checks passed (local"
+        "production checklist: 6 of 9 checks passed (local"
     )
     describe_node(shell, "w1", disk_warning="/data is 95% full")
     assert shell.skep("cluster status") == 0
@@ -114,7 +114,7 @@ def test_other_clusters_get_every_item_with_its_command(shell: Shell) -> None:
     )
     assert (shell.skep("cluster status"), shell.err) == (0, "")
     assert (
-        "production checklist: 5 of 8 checks passed\n"
+        "production checklist: 6 of 9 checks passed\n"
         "  managers        failed    with 1 voting manager, one failure stops all changes\n"
         "                            run: skep join-token manager\n"
         "  nodes           passed    3 nodes accept tasks\n"

@@ -13,6 +13,7 @@ from skep.domain import ingress
 from skep.domain.base import SECOND_NS, lookup
 from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
+from skep.domain.public_ports import PublicPorts, iter_daemon_ports
 from skep.domain.rows.backups import Backup, BackupSeries, UncoveredData
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
@@ -21,6 +22,7 @@ from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION
 from skep.domain.spec.routing import routing_of
 from skep.explain.encryption import advise_replacement
 from skep.explain.node_removal import advise_removal
+from skep.explain.public_ports import format_numbers, format_public_ports
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.database.store.core.tables import View
@@ -302,6 +304,25 @@ def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
     yield _passed("no certificate is about to expire")
 
 
+def _check_ports(evidence: Evidence) -> Iterator[_Finding]:
+    view = evidence.view
+    nodes, services = view.all(Node), [row for row in view.all(Service) if not row.is_removing]
+    finder = PublicPorts(nodes)
+    ports = [item for row in services for item in finder.find(row.spec, row.effective_ports)]
+    parts = [format_public_ports(ports)]
+    if own := format_numbers(port for node in nodes for port in iter_daemon_ports(node)):
+        parts.append(f"{own} (Skep)")
+    if names := sorted(row.name for row in services if finder.may_listen(row.spec)):
+        parts.append(f"any port on the host network ({', '.join(names)})")
+    if not any(parts):
+        yield _passed("no port is open on a public address that the nodes know of")
+    summary = f"open on a public address: {', '.join(filter(None, parts))}"
+    if names := sorted({item.service for item in ports if item.may_be_accidental}):
+        problem = f"anyone can connect to the database port of {join_names(names)}"
+        yield _failed(f"{problem}, which has no host address; {summary}", "skep up")
+    yield _passed(summary)
+
+
 _CHECKS: dict[ChecklistTopic, Callable[[Evidence], Iterator[_Finding]]] = {
     ChecklistTopic.MANAGERS: _check_managers,
     ChecklistTopic.NODES: _check_nodes,
@@ -311,6 +332,7 @@ _CHECKS: dict[ChecklistTopic, Callable[[Evidence], Iterator[_Finding]]] = {
     ChecklistTopic.HTTPS: _check_https,
     ChecklistTopic.DISK: _check_disks,
     ChecklistTopic.CREDENTIALS: _check_credentials,
+    ChecklistTopic.PORTS: _check_ports,
 }
 _WITHOUT_LEADER = ChecklistTopic.MANAGERS, ChecklistTopic.DISK
 # These checks use only what ListManagers and ListNodes return to every user.

@@ -113,6 +113,7 @@ def plan_stack(
         backup_notes=response.backup_notes,
         data_notes=response.data_notes,
         has_new_storage=response.has_new_storage,
+        opens_database=response.opens_database,
         spec_notes=response.spec_notes,
         evidence_notes=response.evidence_notes,
         mounts=response.mounts,

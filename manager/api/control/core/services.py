@@ -69,6 +69,7 @@ from skep.manager.workloads.resources.core.files import check_files, with_ids
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
+from skep.manager.workloads.resources.core.public_ports import PortReview, review_ports
 from skep.manager.workloads.resources.core.stack_revisions import (
     list_service_history,
     resolve_number,
@@ -108,6 +109,8 @@ def create_service(
         spec = groups.with_group_count(tx, joining, unspecified=1)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
+    ports = review_ports(tx, (spec,), stack)
+    ports.check(is_confirmed=request.accept_public_ports)
     change = StorageChange(stack=stack, specs={"spec": spec}, survey=survey, is_creation=True)
     storage = plan_storage(tx, change)
     with apply_storage(tx, storage, new_id):
@@ -116,7 +119,7 @@ def create_service(
         )
         created = add_service(tx, spec, new_id, stack_id, "spec", release=release)
         created = _check_neighbors(tx, open_update(tx, None, created), None)
-    return _with_notes(tx, created, storage)
+    return _with_notes(tx, created, storage, ports)
 
 
 def update_service(
@@ -148,6 +151,8 @@ def update_service(
     spec = _with_fencing(tx, spec, service.spec)
     check_members(tx, stack, {"spec": spec})
     check_backups(tx, stack, {"spec": spec})
+    ports = review_ports(tx, (spec,), stack)
+    ports.check(is_confirmed=request.accept_public_ports)
     change = StorageChange(
         stack=request.stack or stack,
         specs={"spec": spec},
@@ -167,15 +172,18 @@ def update_service(
         if changed.spec == service.spec and changed.canary is not None and changed.canary.is_held:
             changed = resume(tx, changed)
         changed = _check_neighbors(tx, open_update(tx, service, changed), service.spec)
-    return _with_notes(tx, changed, storage)
+    return _with_notes(tx, changed, storage, ports)
 
 
-def _with_notes(tx: Transaction, service: Service, storage: StoragePlan) -> Service:
+def _with_notes(
+    tx: Transaction, service: Service, storage: StoragePlan, ports: PortReview
+) -> Service:
     notes = (
         *service.notes,
         *mount_notes(storage.outcomes),
         *storage.data_notes,
         *storage.path_notes,
+        *ports.list_notes(),
     )
     return with_storage_notes(tx, replace(service, notes=notes))
 
@@ -394,6 +402,7 @@ def rollback_service(
         is_rollback=True,
     )
     check_members(tx, change.stack, change.specs, is_rollback=True)
+    ports = review_ports(tx, (restored,))
     copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
     storage = plan_storage(tx, change)
     with apply_storage(tx, storage, lambda: copy_id):
@@ -403,7 +412,7 @@ def rollback_service(
         rolled_back = open_update(tx, service, rolled_back, row.number)
         rolled_back = _check_neighbors(tx, rolled_back, service.spec)
         start_owners(tx, find(tx, Service, service.id))
-    return _with_notes(tx, rolled_back, storage)
+    return _with_notes(tx, rolled_back, storage, ports)
 
 
 def _find_rollback_target(tx: Transaction, service: Service, number: int | None) -> Revision:

@@ -64,6 +64,7 @@ from skep.manager.workloads.resources.core.networks import (
     check_network_refs,
     deploy_networks,
 )
+from skep.manager.workloads.resources.core.public_ports import PortReview, review_ports
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     check_git_commit,
@@ -133,6 +134,7 @@ def _deploy(
         request, preview_notes = previews.isolate(tx, replace(request, spec=project.files.spec))
         deploy = _Deploy(tx, request, scope, new_id)
         backup_notes = deploy.check()
+        ports = deploy.review_ports()
         handovers = deploy.plan_handovers()
         storage = plan_storage(tx, deploy.describe_storage(project, survey, is_plan=is_plan))
         stack = previews.extend_lifetime(tx, deploy.write_stack(), request)
@@ -142,6 +144,7 @@ def _deploy(
     if not is_plan:
         # The plans that precede an upload do not resolve images.
         approvals.check_changes(response, request.approval)
+        ports.check(is_confirmed=request.accept_public_ports or request.rollback)
     return replace(
         response,
         stack=find(tx, Stack, stack.id),
@@ -153,6 +156,8 @@ def _deploy(
         path_notes=storage.path_notes,
         data_notes=storage.data_notes,
         has_new_storage=bool(storage.confirmations),
+        spec_notes=(*response.spec_notes, *ports.list_notes(is_plan=is_plan)),
+        opens_database=bool(ports.databases) and not request.rollback,
     )
 
 
@@ -191,6 +196,11 @@ class _Deploy:
         removal.check_finished(self._old)
         check_members(tx, name, self._written, removed=self._removed, is_rollback=request.rollback)
         return check_backups(tx, name, self._written, is_preview=bool(request.preview))
+
+    def review_ports(self) -> PortReview:
+        """Return the public ports of the stack. Call this before anything is written."""
+        spec = self._request.spec
+        return review_ports(self._tx, () if self._request.run else spec.services, spec.name)
 
     def plan_handovers(self) -> tuple[PlannedHandover, ...]:
         """Record what services take over from others."""

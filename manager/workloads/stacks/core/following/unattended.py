@@ -54,6 +54,8 @@ def _check_unconfirmed(
             f"it would start an earlier version of {join_names(names)} on data that a later "
             f"version may have changed; {confirm}",
         )
+    if response.opens_database:
+        raise _error(REJECT, f"it would open a database's port on a public address; {confirm}")
     if response.data_notes:
         raise _error(REJECT, f"it would leave data behind, or give it another writer; {confirm}")
     for old, new in tx.rows():

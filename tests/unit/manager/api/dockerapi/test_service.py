@@ -13,7 +13,7 @@ import pytest
 from skep.domain.base import ClusterId, NodeId, RegistryId, TaskId, VolumeId, replace
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.session import VolumeDeleted
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Network, Object, Registry, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
@@ -272,6 +272,26 @@ def test_second_writer_is_rejected_or_gets_a_warning() -> None:
         assert "single-writer storage" in error["message"]
         _, created = await bench.request("POST", "/services/create", spec | two | {"Name": "two"})
         assert "write to the same files in data" in created["Warnings"][0]
+
+    with_harness(body)
+
+
+def test_public_database_port_only_gets_a_warning() -> None:
+    def publishing(number: int) -> dict[str, object]:
+        ports = {"Ports": [{"TargetPort": number, "PublishedPort": number}]}
+        task = {"ContainerSpec": {"Image": "db", "Command": ["db"]}}
+        return {"Name": "db", "TaskTemplate": task, "EndpointSpec": ports}
+
+    async def body(bench: Harness) -> None:
+        description = NodeDescription(hostname="edge", address="203.0.113.7", plane="kernel")
+        edge = Node(id=NodeId("edge"), name="edge", role=NodeRole.WORKER, description=description)
+        await bench.store.update(lambda tx: tx.create(edge))
+        _, response = await bench.request("POST", "/services/create", publishing(5432))
+        assert "anyone can connect to PostgreSQL" in str(response["Warnings"])
+        version = str((await bench.request("GET", "/services/db"))[1]["Version"]["Index"])
+        path = "/services/db/update"
+        _, response = await bench.request("POST", path, publishing(6379), version=version)
+        assert "anyone can connect to Redis" in str(response["Warnings"])
 
     with_harness(body)
 

@@ -8,6 +8,7 @@ import pytest
 
 from skep import client
 from skep.domain.base import SecretId, replace
+from skep.domain.host_networks import ADDRESSES_ATTRIBUTE
 from skep.domain.identity import Delegation
 from skep.domain.messages.control import RemoveRequest, RemoveResponse, UpdateServiceRequest
 from skep.domain.options.option import with_value
@@ -26,6 +27,7 @@ from tests.support.inprocess.agents import Exit, Hold
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 from tests.support.ui import plan_and_apply
+from tests.unit.cli.test_public_ports import set_attributes
 from tests.unit.manager.controllers.git.following import Following, compose
 
 NOTE = "deploys from Git are paused for stack shop"
@@ -266,6 +268,17 @@ def test_deleting_used_files_is_not_retried(shop: Following, change: dict[str, s
     shop.push(text, **{path: data for path, data in (files | change).items() if data is not None})
     assert shop.status.state is GitState.REJECTED
     assert shop.cluster.stack("shop").revision == 1
+
+
+def test_new_public_database_port_needs_a_confirmation(shop: Following) -> None:
+    set_attributes(shop.shell, "w1", {ADDRESSES_ATTRIBUTE: "203.0.113.10"})
+    shop.start()
+    shop.push(compose("v2", "image: db, ports: ['5432:5432']"))
+    assert "open a database's port on a public address" in shop.wait_for("rejected")
+    shop.follow()
+    assert shop.version == "v2"
+    shop.push(compose("v3", "image: db, ports: ['5432:5432', '0.0.0.0:6379:6379']"))
+    assert shop.version == "v3"
 
 
 def test_commit_waits_for_a_stopped_service(shop: Following) -> None:
