@@ -235,7 +235,7 @@ class LogBroker:
         if event is None:
             return False
         if reader.subscription.hides_secrets:
-            event = hide_secrets(self._store.tables, event)
+            event = hide_secrets(self._store.tables, current_caller.get(), event)
         await stream.send(codec.encode(event))
         return True
 

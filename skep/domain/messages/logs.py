@@ -48,7 +48,8 @@ class ReadLogsRequest(Struct, frozen=True, kw_only=True):
     """Include all current and former services of these stacks."""
     hide_secrets: bool = False
     """Redact the secrets of each task's variables, for lines that are quoted in an error. This
-    also truncates long lines, and implies `exclude_removed`.
+    also truncates long lines, and implies `exclude_removed`. A caller who may not read these
+    secrets gets a problem instead of the lines.
     """
     pattern: str = ""
     """Return only the lines that match this regular expression, in RE2 syntax."""
