@@ -28,7 +28,7 @@ from skep.manager.operations.core import derived
 from skep.manager.operations.core.step import NewId, Step
 from skep.manager.operations.registry import get_routine, load_driver
 from skep.manager.workloads.authorization.core.ownership import denied, describe_user
-from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
+from skep.manager.workloads.authorization.core.permissions import check_visible, limited_user
 from skep.manager.workloads.resources.core.find import find
 
 MIN_INTERVAL_NS, MAX_INTERVAL_NS = 10 * SECOND_NS, 86_400 * SECOND_NS
@@ -108,7 +108,7 @@ def _find_visible(view: View, ref: str, user: User | None) -> Operation:
     """Look up an operation by its ID, or by a prefix of the IDs that the user can see."""
     if operation := view.get(Operation, ref) or derived.find_derived(view, ref):
         if user is not None:
-            check_rows(view, user, (operation,))
+            check_visible(view, user, (operation,))
         return operation
     visible = Tables()
     for row in view.all(Operation):

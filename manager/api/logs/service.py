@@ -40,7 +40,7 @@ from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.audit import RecordCall, discard, record_denials
-from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
+from skep.manager.workloads.authorization.core.permissions import check_visible, limited_user
 from skep.runtime.env import Env, Meter, Stream, StreamHandler, Unmetered
 
 log = logging.getLogger(__name__)
@@ -144,7 +144,7 @@ class LogBroker:
             tasks = selected_tasks(self._store.tables, selection)
             subject = next(iter((*request.stacks, *request.services, *request.tasks)), "")
             with record_denials(self._note, METHOD, subject):
-                check_rows(self._store.tables, user, [*rows, *tasks])
+                check_visible(self._store.tables, user, [*rows, *tasks])
         principal = caller_principal(current_caller.get())
         subscription = LogSubscription(request, selection, principal, self._env.ids, self._locate)
         reader = _Reader(subscription, current_account())

@@ -20,10 +20,9 @@ from skep.ui.users import User
 class Followers:
     """The cluster watchers that stream state to open browser tabs.
 
-    Users from whom nothing is hidden share one `Follower`, which reads with the manager's identity.
-    Each viewer and each stack-scoped deployer gets a separate `Follower`, which calls the API as
-    that user and is charged to them. Users with the same stacks do not share one, so a `Follower`
-    never outlives the certificate it uses.
+    Admins share one `Follower`, which reads with the manager's identity. Each viewer and each
+    deployer gets a separate `Follower`, which calls the API as that user and is charged to them.
+    Users with the same stacks do not share one, so a `Follower` never outlives its certificate.
     """
 
     def __init__(self, context: WebUiContext, manager: Caller) -> None:

@@ -37,12 +37,14 @@ from skep.identity.certificates import read_caller
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.cluster.nodeproxy.exec import ExecProxy
 from skep.manager.database.store.core.authors import caller_principal
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.authorization.core.audit import RecordCall
-from skep.manager.workloads.authorization.core.permissions import limited_user
+from skep.manager.workloads.authorization.core.permissions import check_rows, limited_user
 from skep.manager.workloads.images.core import cached, peers, registry
+from skep.manager.workloads.images.core.copies import stack_of
 from skep.manager.workloads.images.core.needs import image_needs
 from skep.manager.workloads.images.core.pushed_blobs import PushedManifests, check_output
 from skep.runtime.env import CallHandler, Env, Stream, StreamHandler
@@ -101,6 +103,7 @@ class PushProxy:
         user = limited_user(view, current_caller.get())
         try:
             registry.check_push(user, request.name)
+            _check_lock(view, user, request.name)
         except CallError as error:
             self.note(PUSH, request.name, error.message)
             raise
@@ -133,6 +136,7 @@ class PushProxy:
             def write(tx: Transaction) -> None:
                 tx.caller = caller
                 user: User | None = limited_user(tx, caller)
+                _check_lock(tx, user, name)
                 registry.record_push(tx, user, image, node_id)
 
             try:
@@ -302,3 +306,9 @@ class ImageHandlers:
         except Retryable as error:
             raise CallError(Code.UNAVAILABLE, str(error)) from None
         return ImageReportResponse()
+
+
+def _check_lock(view: View, user: User | None, name: str) -> None:
+    """Raise CallError if an image's stack is read-only for a user, who could replace its tags."""
+    if user is not None and stack_of(name):
+        check_rows(view, user, (Image(id="", name=name, digest=""),))

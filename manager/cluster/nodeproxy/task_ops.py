@@ -26,7 +26,7 @@ from skep.manager.cluster.nodeproxy.exec import METHOD, READ_ONLY_ACTIONS, ExecP
 from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
-from skep.manager.workloads.authorization.core.permissions import check_exec, check_rows
+from skep.manager.workloads.authorization.core.permissions import check_exec, check_visible
 from skep.runtime.env import Stream, StreamHandler
 
 log = logging.getLogger(__name__)
@@ -116,4 +116,4 @@ def _check_processes(view: View, user: User, task: Task) -> None:
 
 
 def _check_reader(view: View, user: User, task: Task) -> None:
-    check_rows(view, user, (task,))
+    check_visible(view, user, (task,))

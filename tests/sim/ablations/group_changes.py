@@ -7,8 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from skep.manager.orchestration.orchestrator.core import snapshot
-from skep.manager.workloads.authorization.core import groups as authorization
-from skep.manager.workloads.authorization.core.ownership import Owners
+from skep.manager.workloads.authorization.core.locks import Locks
 from skep.manager.workloads.resources.core import groups
 from skep.manager.workloads.stacks.core.releases import progress
 from skep.manager.workloads.stacks.core.releases.dependencies import GroupOrder
@@ -41,10 +40,7 @@ GROUP_CHANGES = {
     "no service leaves an owner that changes": _ablate(
         groups, "_check_membership", lambda *_: None, f"an owner that changes {ACCEPTED}"
     ),
-    "members have each other's restrictions": _ablate(
-        Owners, "list_partners", lambda *_: [], f"a deployer's edit {ACCEPTED}"
-    ),
-    "a deployer cannot remove a part of a restricted group": _ablate(
-        authorization, "check_removals", lambda *_: None, f"a deployer's removal {ACCEPTED}"
+    "a stack with an admin's service is read-only for its deployers": _ablate(
+        Locks, "find_stack", lambda *_: "", f"a deployer's edit {ACCEPTED}"
     ),
 }

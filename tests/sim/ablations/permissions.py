@@ -13,11 +13,13 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.users import User
 from skep.domain.tasktext import reveal_task_text
 from skep.manager.controllers.notifications.core import diagnosis
+from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher import reports, session
 from skep.manager.orchestration.dispatcher.core import nodes, statuses
 from skep.manager.workloads.authorization.core import permissions, redaction, restrictions, writes
-from skep.manager.workloads.authorization.core.ownership import Owners, check_row
+from skep.manager.workloads.authorization.core.locks import Locks
+from skep.manager.workloads.authorization.core.ownership import Owners
 from skep.manager.workloads.authorization.core.restrictions import Restriction
 from skep.manager.workloads.stacks.core.releases.progress import StackTransaction
 from tests.sim.ablations.ablation import Ablation
@@ -67,9 +69,13 @@ def _trust_new_rows(patch: pytest.MonkeyPatch) -> None:
 
 def _skip_access_checks(patch: pytest.MonkeyPatch) -> None:
     """Let deployers run commands in any service of their stacks."""
-    patch.setattr(
-        permissions, "_check_access", lambda owners, user, row, _: check_row(user, row, owners)
-    )
+
+    def check_owner(view: View, user: User, service: Service, _: str) -> None:
+        permissions.check_visible(view, user, (service,))
+
+    patch.setattr(Locks, "find", lambda *_: "")
+    for module in (permissions, writes):
+        patch.setattr(module, "check_access", check_owner)
 
 
 def _lift_restrictions_of_copies(patch: pytest.MonkeyPatch) -> None:

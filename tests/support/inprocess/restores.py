@@ -31,7 +31,7 @@ services:
     command: serve
     volumes: ["data:/data", "logs:/logs"]
     x-backup: {dump: save, restore: load, volumes: [/data]}
-  web: {command: web, depends_on: [db]}
+  web: {command: web, user: nobody, depends_on: [db]}
   tail: {image: tail, x-engine: docker, volumes: ["logs:/logs:ro"]}
 volumes: {data: , logs: }
 """

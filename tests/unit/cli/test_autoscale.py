@@ -240,19 +240,14 @@ def test_quota_for_a_release_is_left_free(
     succeed(shell, f"service approve {released}")
 
 
-def test_deployer_cannot_run_a_command_in_a_privileged_task(shell: Shell, queue: Queue) -> None:
+def test_deployer_cannot_run_a_command_in_a_privileged_task(shell: Shell) -> None:
     add_deployer(shell, "anna", "shop")
     succeed(shell, f"stack deploy {file(shell)}")
     succeed(shell, f"service update --user daemon {NAME}")
     shell.cluster.act_as("anna")
     assert shell.skep(f"service update --autoscale-queue-cmd id {NAME}") != 0
-    assert "only admins" in shell.err
-    shell.cluster.agents.script(NAME, Hold(), revision=3)
-    flags = "--autoscale-queue-cmd id --args v2 --user nobody --update-order start-first"
-    succeed(shell, f"service update -d {flags} {NAME}")
-    queue.sources.clear()
-    shell.cluster.advance(11)
-    assert not queue.sources
+    assert "read-only" in shell.err
+    assert shell.skep(f"service update -d --autoscale-queue-cmd id --user nobody {NAME}") != 0
 
 
 def test_queue_wakes_a_sleeping_service(shell: Shell, queue: Queue) -> None:

@@ -362,7 +362,7 @@ UNRELATED = re.compile(
 )
 DEPLOYS = (
     "stack release staging shop -d -c {changed}",
-    "stack follow shop https://git.example.com/shop -y",
+    "stack follow shop https://git.example.com/shop -y --privileged",
 )
 """Deploys of new storage that need another stack or a repository."""
 EXPORT, IMPORT = "volume export {name} {file}.tar --raw", "volume import {name} {file}.tar"
@@ -602,7 +602,7 @@ def test_services_and_volumes_need_the_same_access(shell: Shell) -> None:
     for ref in (DATA, "shop_db"):
         for flag in ("--existing", "--empty", ""):
             error = fail(shell, f"volume recover {ref} {flag} -y")
-            assert "only admins may access service shop_tool" in error
+            assert "read-only for deployer anna, because service 'shop_tool'" in error
 
 
 def test_a_relative_mount_is_called_by_its_path(shell: Shell) -> None:

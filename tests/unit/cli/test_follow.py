@@ -260,6 +260,9 @@ def test_deployer_inherits_nothing_from_an_admin(shell: Shell, git: GitServer) -
     assert shell.skep("stack follow shop") == 0, shell.err
     assert get_source(shell).is_privileged
 
+    # Otherwise, the stack would be read-only for its deployers.
+    git.commit(WEB)
+    assert shell.skep("stack follow shop -y") == 0, shell.err
     act_as(shell)
     git.commit(AS_ROOT.replace("serve}", "sh}"))
     for flags, message in (

@@ -90,7 +90,10 @@ def test_backup_stays_restricted_after_its_source_is_recreated(shell: Shell, tex
     deploy(shell, text)
     backup = back_up(shell)
     shell.cluster.act_as("anna")
+    assert "read-only" in fail(shell, "stack rm files --volumes -y")
+    shell.cluster.act_as("olga")
     succeed(shell, "stack rm files --volumes -y")
+    shell.cluster.act_as("anna")
     assert "only admins" in fail(shell, "backup restore files_data --to files_copy")
 
     deploy(shell, FILES % (DUMP if "dump" in text else "", "", "{}"))
@@ -124,7 +127,6 @@ def test_restored_volume_and_its_backups_are_restricted(shell: Shell) -> None:
     assert back_up(shell, "files_copy").restriction == ADMIN_ONLY
     shell.cluster.act_as("anna")
     assert "only admins" in fail(shell, "exec files2_app true")
-    succeed(shell, "restart service/files2_app")
 
 
 def test_data_of_two_stacks_requires_access_to_both(shell: Shell) -> None:
@@ -163,17 +165,14 @@ def test_removing_a_user_names_their_services_that_use_other_stacks(
     succeed(shell, "user rm bert")
     assert ("other stacks' objects: files2_reader;" in shell.err) == (author == "bert")
     shell.cluster.act_as("anna")
-    succeed(shell, "service scale files2_reader=0")
-    assert shell.skep("service scale files2_reader=1") == (5 if author == "bert" else 0), shell.err
+    assert "read-only" in fail(shell, "service scale files2_reader=0")
 
 
-def test_restore_in_place_does_not_restrict_a_volume_that_deployers_could_mount(
-    shell: Shell,
-) -> None:
+def test_restore_in_place_does_not_restrict_a_volume(shell: Shell) -> None:
     deploy(shell, PRIVILEGED)
     back_up(shell)
     shell.cluster.act_as("anna")
-    deploy(shell, READER % "files_data", "files2")
+    assert "read-only" in fail(shell, f"stack deploy files2 -c {shell.file(READER % 'files_data')}")
     shell.cluster.act_as("olga")
     succeed(shell, "backup restore files_data -y")
     assert get_volume(shell, "files_data").restriction is None

@@ -65,16 +65,18 @@ def test_run_is_hidden_from_services_and_removed_with_its_stack(shell: Shell) ->
 
 def test_deployer_cannot_run_with_admin_options_or_beyond_the_quota(shell: Shell) -> None:
     shell.cluster.agents.script(None, Run())
-    text = "services: {web: {image: x}, vpn: {image: x, privileged: true}, app: {command: serve}}"
+    text = "services: {web: {image: x}, app: {command: serve, user: nobody}}"
     assert shell.skep("stack deploy shop -c", shell.file(text)) == 0, shell.err
-    for name, stacks in (("anna", "shop"), ("ben", "blog")):
+    text = "services: {app: {image: x, privileged: true}}"
+    assert shell.skep("stack deploy vpn -c", shell.file(text)) == 0, shell.err
+    for name, stacks in (("anna", "shop --stack vpn"), ("ben", "blog")):
         options = f"--role deployer --stack {stacks} --file {shell.directory / name}"
         assert shell.skep(f"user create {name} {options}") == 0, shell.err
     assert shell.skep("user limit anna --tasks 1") == 0, shell.err
     shell.cluster.act_as("anna")
-    for line in ("run -d shop_vpn sh", "run -d -u root shop_app id", "cp shop_vpn:/etc/hosts -"):
+    for line in ("run -d vpn_app sh", "run -d -u root shop_app id", "cp vpn_app:/etc/hosts -"):
         assert shell.skep(line) != 0
-        assert "only admins" in shell.err, line
+        assert ("read-only" if "vpn" in line else "only admins") in shell.err, line
     assert shell.skep("run -d shop_web sh") == 0, shell.err
     name = shell.out.strip()
     (task,) = shell.cluster.tasks(name)

@@ -45,6 +45,7 @@ from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.orchestration.services.runs import retry_job
 from skep.manager.orchestration.services.scaling import with_count_of, with_writers
 from skep.manager.orchestration.services.stopped import limit_replaced, start_owners
+from skep.manager.workloads.authorization.core.locks import describe_lockouts
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.mounts.core.plan import (
     Project,
@@ -312,6 +313,7 @@ class _Deploy:
         is_opened = len(written) == len(rows) and not request.run
         notes = self._opening.open(stack, before, removed) if is_opened else ()
         notes += list_consequences(tx, old) + auto_updates.list_notes(tx, stack.id, old)
+        notes += describe_lockouts(tx, stack.name) if is_revised and not request.run else ()
         others = self._opening.unfinished if is_revised else ()
         return replace(
             response,

@@ -165,11 +165,11 @@ def _locate_files(view: View, case: Case) -> str:
 def build_plan(view: View, request: PlanRecoveryRequest, user: User | None) -> RecoveryPlan:
     """Return the choices for a volume or service. Raises CallError if it has nothing to recover."""
     if user is not None:
-        permissions.check_rows(view, user, (find_volume_or_service(view, request.ref),))
+        permissions.check_visible(view, user, (find_volume_or_service(view, request.ref),))
     group, *others = _select(view, request)
     notes = []
     if user is not None:
-        permissions.check_rows(view, user, (case.volume for case in group.cases))
+        permissions.check_visible(view, user, (case.volume for case in group.cases))
         try:
             _authorize(view, user, group)
         except CallError as error:

@@ -52,7 +52,7 @@ from skep.manager.orchestration.services.previews import find_offers
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.authorization.core.naming import check_name
-from skep.manager.workloads.authorization.core.ownership import Owners, denied
+from skep.manager.workloads.authorization.core.ownership import Owners, denied, stack_deployer
 from skep.manager.workloads.resources.core import holds, volumes
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
@@ -201,7 +201,10 @@ def _find_series(
     if source is not None and not request.backup:
         # Another stack may have used the name for an earlier volume.
         series = [row for row in series if row.volume_id == source.id or row.stack == source.stack]
-    return [row for row in series if user is None or user.covers(row.stack)]
+    if user is not None:
+        series = [row for row in series if user.covers(row.stack)]
+        permissions.check_rows(view, user, series)
+    return series
 
 
 def _get_preview(view: View, request: RestoreBackupRequest, user: User | None) -> Stack:
@@ -270,7 +273,7 @@ def _create_volume(
     # A dry run writes nothing, so this must not be left to `check_writes`.
     if (user := permissions.limited_user(tx, tx.caller)) is not None:
         check_name(user, volume, owners)
-    if other := owners.find_foreign_stack(name, stack, permissions.stack_deployer(stack)):
+    if other := owners.find_foreign_stack(name, stack, stack_deployer(stack)):
         raise failed_precondition(
             f"the name {name!r} belongs to stack {other!r}; use a name that starts with '{stack}_'"
         )

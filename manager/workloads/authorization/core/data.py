@@ -22,8 +22,12 @@ from skep.manager.orchestration.services.revisions import (
     specs_needed,
     stack_name,
 )
-from skep.manager.workloads.authorization.core.ownership import Owners, as_mount, named_volumes
-from skep.manager.workloads.authorization.core.permissions import stack_deployer
+from skep.manager.workloads.authorization.core.ownership import (
+    Owners,
+    as_mount,
+    named_volumes,
+    stack_deployer,
+)
 from skep.manager.workloads.authorization.core.restrictions import list_restrictions
 from skep.manager.workloads.resources.core.volume_users import VolumeUsers
 

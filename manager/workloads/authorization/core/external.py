@@ -27,6 +27,7 @@ from skep.manager.workloads.authorization.core.ownership import (
     Owners,
     denied,
     describe_limits,
+    find_prefix,
     named_volumes,
 )
 from skep.manager.workloads.resources.core.volume_users import COMPARISONS_LIMIT
@@ -108,7 +109,7 @@ class _Claims:
 
     def find_owner(self, stack: str, name: str) -> tuple[str, str]:
         """Return a volume that `name` may stand for and the other stack that owns it, if any."""
-        view, prefix = self._owners.before, _find_prefix(name)
+        view, prefix = self._owners.before, find_prefix(name)
         if (row := view.named(Volume, name)) is not None:
             return name, "" if row.stack == stack else row.stack
         for row in view.all(Volume) if prefix and prefix != name else ():
@@ -125,13 +126,13 @@ class _Claims:
         names = self.of_stack(stack)
         if name in names:
             return True
-        prefix = _find_prefix(name)
+        prefix = find_prefix(name)
         candidates = [
             other
             for other in names
             if other.startswith(f"{stack}_")
             and "{{" in name + other
-            and (other.startswith(prefix) or name.startswith(_find_prefix(other)))
+            and (other.startswith(prefix) or name.startswith(find_prefix(other)))
         ]
         return len(candidates) > COMPARISONS_LIMIT or any(
             _may_overlap(name, other) for other in candidates
@@ -152,16 +153,12 @@ class _Claims:
         return self._names[stack]
 
 
-def _find_prefix(name: str) -> str:
-    return name.partition("{{")[0].rstrip()
-
-
 def _may_overlap(first: str, second: str) -> bool:
     """Return whether two names with a common prefix, or templates for them, can be equal."""
     if "{{" in first and "{{" in second:
-        shorter, longer = sorted((first, second), key=lambda name: len(_find_prefix(name)))
-        start = _find_prefix(shorter)
-        return not (shorter == start + SLOT and "_" in _find_prefix(longer)[len(start) :])
+        shorter, longer = sorted((first, second), key=lambda name: len(find_prefix(name)))
+        start = find_prefix(shorter)
+        return not (shorter == start + SLOT and "_" in find_prefix(longer)[len(start) :])
     template, name = (first, second) if "{{" in first else (second, first)
     start, _, end = template.partition(SLOT)
     if "{{" not in start + end and "_" in name[len(start) : len(name) - len(end)]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import chain
+from operator import attrgetter
+from typing import TypeVar
 
-from skep.domain.base import ServiceId, replace
 from skep.domain.claims import ALL_HOSTS, hosts_of, open_routes_of
-from skep.domain.groups import owners_of
 from skep.domain.members import find_slot_in_name
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
@@ -26,15 +28,17 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.users import User
-from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.domain.rows.users import User, UserRole
+from skep.domain.spec.service import PROCESS
 from skep.domain.spec.stacklabel import labeled_stack
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.errors import CallError, Code
+from skep.manager.database.store.core.authors import UNKNOWN_USER
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import R, Transaction
-from skep.manager.orchestration.services.revisions import list_fallback_revisions, spec_of
 from skep.manager.workloads.images.core.copies import stack_of
+
+T = TypeVar("T")
 
 
 class Owners:
@@ -51,8 +55,6 @@ class Owners:
     def __init__(self, view: View) -> None:
         self.before = view.base if isinstance(view, Transaction) else view
         self.after = view
-        self._foreign_stacks: dict[tuple[str, ...], list[str]] = {}
-        self._foreign_volumes: dict[tuple[str, ...], list[Volume]] = {}
 
     def stack_of(self, row: Object) -> str | None:
         """Return the owning stack's name, "" if there is none, or None for cluster-wide rows."""
@@ -90,26 +92,26 @@ class Owners:
         For example, "shop_bank_data" belongs to stack "shop_bank", even if `own_stack` is "shop".
         """
         is_own = name.startswith(f"{own_stack}_")
-        if user.stacks not in self._foreign_stacks:
-            self._foreign_stacks[user.stacks] = [
-                row for row in self._stacks if not user.covers(row)
-            ]
+        prefix = find_prefix(name)
+        shorter = (prefix[:index] for index, char in enumerate(prefix) if char == "_")
+        candidates = chain(
+            (stack for stack in shorter if stack in self._stack_names),
+            () if prefix == name else _select(self._stacks, prefix, str),
+        )
         matches = (
             stack
-            for stack in self._foreign_stacks[user.stacks]
-            if (not is_own or stack.startswith(f"{own_stack}_"))
+            for stack in candidates
+            if not user.covers(stack)
+            and (not is_own or stack.startswith(f"{own_stack}_"))
             and may_expand_to(name, f"{stack}_", is_prefix=True)
         )
         return next(matches, "")
 
-    def list_foreign_volumes(self, user: User) -> Sequence[Volume]:
-        """Return the volumes outside a user's stacks. The result is cached on the first call."""
-        if user.stacks not in self._foreign_volumes:
-            volumes = self.before.all(Volume)
-            self._foreign_volumes[user.stacks] = [
-                row for row in volumes if not user.covers(row.stack)
-            ]
-        return self._foreign_volumes[user.stacks]
+    def list_foreign_volumes(self, template: str, user: User) -> Iterator[Volume]:
+        """Yield the volumes outside a user's stacks that a template may expand to."""
+        for row in _select(self._volumes, find_prefix(template), attrgetter("name")):
+            if not user.covers(row.stack) and may_expand_to(template, row.name):
+                yield row
 
     @cached_property
     def services_by_host(self) -> Mapping[str, Sequence[Service]]:
@@ -133,74 +135,6 @@ class Owners:
         for service in self.before.all(Service):
             services.setdefault(self.stack_of(service) or "", []).append(service)
         return services
-
-    def list_partners(self, service: Service) -> list[Service]:
-        """Return the services whose tasks may share namespaces with the tasks of `service.spec`.
-
-        A service is listed once for each spec that it has, before or after the transaction, or that
-        its tasks may still run. This includes one-off runs, services that are being removed, and
-        the specs that a release has yet to apply with its author's permissions.
-        """
-        pending = [service.name, *owners_of(service.spec)]
-        stack, seen, partners = self.stack_of(service), set(pending), list[Service]()
-        for name in pending:
-            names = [row.name for row in self._list_dependents(name) if self.stack_of(row) == stack]
-            if name != service.name:
-                versions = [row for row in self._list_versions(name) if self.stack_of(row) == stack]
-                partners += versions
-                names += (owner for row in versions for owner in owners_of(row.spec))
-            pending += (other for other in dict.fromkeys(names) if other not in seen)
-            seen.update(names)
-        return partners
-
-    def _list_dependents(self, name: str) -> Iterator[Service]:
-        yield from self.before.dependents_of(name)
-        yield from self.after.dependents_of(name)
-        yield from self._former_dependents.get(name, ())
-        yield from self._waiting_dependents.get(name, ())
-
-    def _list_versions(self, name: str) -> Iterator[Service]:
-        old, new = self.before.named(Service, name), self.after.named(Service, name)
-        if old is not None:
-            yield from (replace(old, spec=spec) for spec in _list_live_specs(self.before, old))
-        if new is not None and (old is None or new.spec != old.spec):
-            yield new
-        yield from self._waiting.get(name, ())
-
-    @cached_property
-    def _waiting(self) -> Mapping[str, Sequence[Service]]:
-        """By name, the services with the specs that open releases have yet to apply."""
-        waiting: dict[str, list[Service]] = {}
-        for stack in self.after.all(Stack):
-            update = stack.update
-            if update is None or not (update.state.is_active or update.state.is_paused):
-                continue
-            names = {change.name for change in update.services if change.is_pending}
-            for spec in (spec for spec in stack.spec.services if spec.name in names):
-                row = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack.id)
-                waiting.setdefault(row.name, []).append(row)
-        return waiting
-
-    @cached_property
-    def _waiting_dependents(self) -> Mapping[str, Sequence[Service]]:
-        dependents: dict[str, list[Service]] = {}
-        for row in (row for rows in self._waiting.values() for row in rows):
-            for name in owners_of(row.spec):
-                dependents.setdefault(name, []).append(row)
-        return dependents
-
-    @cached_property
-    def _former_dependents(self) -> Mapping[str, Sequence[Service]]:
-        """By owner, the services whose unfinished update may still have tasks in its namespaces."""
-        dependents: dict[str, list[Service]] = {}
-        for row in self.before.all(Service):
-            if row.update is None or not (row.update.state.is_active or row.update.state.is_paused):
-                continue
-            if any(owners_of(revision.spec) for revision in self.before.revisions_of(row.id)):
-                for spec in _list_live_specs(self.before, row):
-                    for name in owners_of(spec):
-                        dependents.setdefault(name, []).append(row)
-        return dependents
 
     def find_admin_backing(self, name: str) -> str:
         """Describe the admin-only driver or options behind a volume name or template, or return "".
@@ -235,17 +169,28 @@ class Owners:
         return {name: what for name, mount in mounts if (what := find_unsafe_mount(mount))}
 
     @cached_property
-    def _stacks(self) -> list[str]:
+    def _stack_names(self) -> set[str]:
         names = {stack.name for stack in self.before.all(Stack)}
-        return sorted(names.union(self.services_by_stack) - {""})
+        return names.union(self.services_by_stack) - {""}
+
+    @cached_property
+    def _stacks(self) -> list[str]:
+        return sorted(self._stack_names)
+
+    @cached_property
+    def _volumes(self) -> list[Volume]:
+        return sorted(self.before.all(Volume), key=attrgetter("name"))
 
 
-def _list_live_specs(view: View, service: Service) -> list[ServiceSpec]:
-    """Return a service's spec, and the earlier specs that its tasks run or may return to."""
-    tasks = view.tasks_of_service(service.id, include_extra=True)
-    numbers = {task.revision for task in tasks if not task.is_terminal}
-    numbers = (numbers | list_fallback_revisions(view, service)) - {service.task_revision}
-    return [service.spec, *filter(None, (spec_of(view, service.id, n) for n in sorted(numbers)))]
+def find_prefix(template: str) -> str:
+    """Return the text with which every expansion of a template starts."""
+    return template.partition("{{")[0].rstrip()
+
+
+def _select(items: Sequence[T], prefix: str, name_of: Callable[[T], str]) -> Sequence[T]:
+    """Return the items whose names have a prefix. `items` must be sorted by name."""
+    start = bisect_left(items, prefix, key=name_of)
+    return items[start : bisect_right(items, prefix, key=lambda item: name_of(item)[: len(prefix)])]
 
 
 def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
@@ -281,6 +226,11 @@ def check_row(user: User, row: Object, owners: Owners) -> None:
     stack = owners.stack_of(row)
     if stack is None or not user.covers(stack):
         raise denied(f"{describe_limits(user)} and cannot access {describe_row(row, stack)}")
+
+
+def stack_deployer(stack: str) -> User:
+    """Return a placeholder deployer restricted to `stack`, for specs with an unknown author."""
+    return User(id=UNKNOWN_USER, role=UserRole.DEPLOYER, stacks=(stack,))
 
 
 def describe_row(row: Object, stack: str | None) -> str:

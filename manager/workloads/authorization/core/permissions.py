@@ -2,8 +2,9 @@
 
 Deployers can modify the objects in their stacks, and can use the configs, secrets, networks and
 volumes of those stacks. Configs and networks that belong to no stack are available to everyone.
-Some service options are restricted to admins (see `skep.domain.options`). The same rules apply to
-stacks deployed with Docker, which exist only as labels.
+Some service options are restricted to admins (see `skep.domain.options`), and a stack that uses
+them is read-only for its deployers (see `locks`). The same rules apply to stacks deployed with
+Docker, which exist only as labels.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from skep.domain.identity import Caller
 from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.principal import DataRestriction
+from skep.domain.revisions import is_same_definition
 from skep.domain.rows.copies import RetainedCopy
 from skep.domain.rows.objects import (
     IdempotencyRecord,
@@ -29,20 +31,20 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.releases import Release
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.rows.users import AuditEntry, Permissions, User, UserRole
-from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.domain.rows.users import AuditEntry, Permissions, User
+from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec
 from skep.errors import CallError
 from skep.explain.text import short_id
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import UNKNOWN_USER, find_user
+from skep.manager.database.store.core.authors import find_user
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity import permissions
 from skep.manager.orchestration.services.oneoffs import find_origin
 from skep.manager.orchestration.services.revisions import same_tasks, spec_of
-from skep.manager.workloads.authorization.core import groups, starts
 from skep.manager.workloads.authorization.core.allowed_ports import check_ports
 from skep.manager.workloads.authorization.core.hosts import check_hosts
+from skep.manager.workloads.authorization.core.locks import Locks
 from skep.manager.workloads.authorization.core.naming import check_label, check_name
 from skep.manager.workloads.authorization.core.ownership import (
     Owners,
@@ -51,9 +53,13 @@ from skep.manager.workloads.authorization.core.ownership import (
     denied,
     describe_limits,
     describe_user,
+    stack_deployer,
 )
-from skep.manager.workloads.authorization.core.restrictions import list_restrictions, process_use
-from skep.manager.workloads.authorization.core.spec_permissions import check_spec
+from skep.manager.workloads.authorization.core.restrictions import (
+    list_lenders,
+    list_restrictions,
+    process_use,
+)
 from skep.manager.workloads.resources.core.volumes import only_changes_removed_volumes
 
 # Rows that are written as a side effect of other changes.
@@ -82,7 +88,8 @@ def check_writes(tx: Transaction, user: User) -> None:
 
     Every write is authorized against the state before the transaction; see `Owners`.
     """
-    owners, errors = Owners(tx), rejections.count(tx)
+    owners = Owners(tx)
+    locks = Locks(owners, user)
     for before, after in tx.rows():
         if only_changes_removed_volumes(before, after):
             continue  # The volume rows are checked separately.
@@ -90,6 +97,7 @@ def check_writes(tx: Transaction, user: User) -> None:
             continue
         for row in filter(None, (before, after)):
             check_row(user, row, owners)
+            locks.check(row)
         if isinstance(before, Volume):
             check_deleted_copies(user, before, after if isinstance(after, Volume) else None)
         if after is None:
@@ -105,19 +113,8 @@ def check_writes(tx: Transaction, user: User) -> None:
             _check_certificate(user, after)
         if isinstance(after, Volume):
             _check_options(user, after)
-    _check_stored_specs(tx, user, owners, errors)
-    groups.check_removals(tx, user)
-
-
-def _check_stored_specs(tx: Transaction, user: User, owners: Owners, errors: int) -> None:
-    """Check what a transaction starts, now or later. `errors` counts those of earlier checks."""
-    # A service that the user may not deploy would also be reported as one they may not start.
-    if rejections.count(tx) == errors:
-        starts.check_writes(tx, user, owners)
     for existing, service in _find_stored_specs(tx):
         check_service(tx, user, existing, service, owners)
-        if rejections.count(tx) == errors:
-            starts.check_stored(owners, user, existing, service.spec)
 
 
 def check_service(
@@ -139,9 +136,19 @@ def check_service(
         check_ports(view, user, before, after)
 
 
-def stack_deployer(stack: str) -> User:
-    """Return a placeholder deployer restricted to `stack`, for specs with an unknown author."""
-    return User(id=UNKNOWN_USER, role=UserRole.DEPLOYER, stacks=(stack,))
+def check_spec(owners: Owners, user: User, before: Object | None, after: Service) -> None:
+    """Reject a changed spec that the user may not deploy. `before` is None for a new service."""
+    if isinstance(before, Service) and is_same_definition(before.spec, after.spec):
+        return
+    restrictions = list(list_restrictions(owners, user, after))
+    for restriction in restrictions:
+        rejections.reject(owners.after, denied(restriction.message, restriction.field))
+    for stack in () if restrictions else sorted(list_lenders(owners, after)):
+        if reason := Locks(owners, user).find_stack(stack):
+            raise denied(
+                f"service {after.name!r} uses data of stack {stack!r}, which is read-only for "
+                f"{describe_user(user)}, because {reason}; ask an admin"
+            )
 
 
 def _find_stored_specs(tx: Transaction) -> Iterator[tuple[Service | None, Service]]:
@@ -185,18 +192,29 @@ def check_processes(tx: Transaction) -> None:
             )
 
 
-def check_rows(view: View, user: User, rows: Iterable[Object]) -> None:
-    """Raise CallError (PERMISSION_DENIED) for the first row outside the user's stacks."""
+def check_visible(view: View, user: User, rows: Iterable[Object]) -> None:
+    """Raise CallError (PERMISSION_DENIED) for the first row outside the user's stacks.
+
+    This is enough for logs, metrics and status. Everything else requires `check_rows`.
+    """
     owners = Owners(view)
     for row in rows:
         check_row(user, row, owners)
 
 
-def check_access(view: View, user: User, service: Service, action: str) -> None:
-    """Raise CallError (PERMISSION_DENIED) unless the user could have deployed a service's spec.
+def check_rows(view: View, user: User, rows: Iterable[Object]) -> None:
+    """Raise CallError (PERMISSION_DENIED) for the first row that the user may not change."""
+    owners = Owners(view)
+    locks = Locks(owners, user)
+    for row in rows:
+        check_row(user, row, owners)
+        locks.check(row)
 
-    Everything that runs in a service or reads from it must pass this check. Only reading its logs
-    and metrics, and scaling, restarting, rolling back and removing it are exempt; see `starts`.
+
+def check_access(view: View, user: User, service: Service, action: str) -> None:
+    """Apply `check_rows` to a service, and require that the user could have deployed its spec.
+
+    A lock does not cover one-off runs, or the specs of tasks that have exited.
 
     Args:
         view: The cluster state.
@@ -204,29 +222,25 @@ def check_access(view: View, user: User, service: Service, action: str) -> None:
         service: The service, with the spec in question.
         action: Completes "only admins may", such as "run job shop_report".
     """
-    _check_access(Owners(view), user, service, action)
-
-
-def _check_access(owners: Owners, user: User, service: Service, action: str) -> None:
-    check_row(user, service, owners)
-    for restriction in list_restrictions(owners, user, service):
+    check_rows(view, user, (service,))
+    for restriction in list_restrictions(Owners(view), user, service):
         raise denied(f"only admins may {action} because it has {restriction.description}")
 
 
 def check_exec(view: View, user: User, task: Task, action: str = "execute commands in") -> None:
     """Apply `check_access` to the spec that a task runs, which may not be its service's latest."""
-    owners, action = Owners(view), f"{action} task {task.name}"
-    check_row(user, task, owners)
+    action = f"{action} task {task.name}"
+    check_visible(view, user, (task,))
     service, spec = (
         view.get(Service, task.service_id),
         spec_of(view, task.service_id, task.revision),
     )
     if service is None or spec is None:
         raise denied(f"only admins may {action} because its spec is no longer stored")
-    _check_access(owners, user, replace(service, spec=spec), action)
+    check_access(view, user, replace(service, spec=spec), action)
     # A run has only part of its service's spec, but may hold the service's data.
     if origin := find_origin(view, service):
-        _check_access(owners, user, origin, action)
+        check_access(view, user, origin, action)
 
 
 def check_volume(view: View, user: User, volume: Volume) -> None:
@@ -236,7 +250,7 @@ def check_volume(view: View, user: User, volume: Volume) -> None:
     hold restricted data.
     """
     owners = Owners(view)
-    check_row(user, volume, owners)
+    check_rows(view, user, (volume,))
     # A row records the first stack that used the volume, which an admin may have lent it to.
     is_named = volume.name.startswith(f"{volume.stack}_")
     if stack := "" if is_named else owners.find_foreign_stack(volume.name, volume.stack, user):
@@ -285,46 +299,21 @@ def service_permissions(view: View, caller: Caller | None, service: Service) -> 
         CallError: The user has been removed.
     """
     stored = tuple(view.revisions_of(service.id))
-    task_revisions = {row.task_revision or row.number for row in stored}
-    user = limited_user(view, caller)
-    if user is None:
-        numbers = tuple(row.number for row in stored)
-        return Permissions(
-            can_read_logs=True, revisions=numbers, exec_revisions=tuple(task_revisions)
+    if (user := limited_user(view, caller)) is not None:
+        if denial := _denial_reason(partial(check_visible, view, user, (service,))):
+            return Permissions(denial_reason=denial)
+        denial = _denial_reason(partial(_check_role, caller, "UpdateService"))
+        if denial := denial or _denial_reason(partial(check_rows, view, user, (service,))):
+            return Permissions(can_read_logs=True, denial_reason=denial)
+        check = partial(check_spec, Owners(view), user, None)
+        stored = tuple(
+            row
+            for row in stored
+            if not _denial_reason(partial(check, replace(service, spec=row.spec)))
         )
-    owners = Owners(view)
-    scope_denial = _denial_reason(partial(check_row, user, service, owners))
-    denial = scope_denial or _denial_reason(partial(_check_role, caller, "UpdateService"))
-    if denial:
-        return Permissions(can_read_logs=not scope_denial, denial_reason=denial)
-
-    def check_rollback(row: Revision) -> None:
-        check_spec(owners, user, service, replace(service, spec=row.spec))
-
-    def is_unrestricted(spec: ServiceSpec | None) -> bool:
-        return spec is not None and not any(
-            list_restrictions(owners, user, replace(service, spec=spec))
-        )
-
-    # The current revision is listed only if the user may edit it.
-    allowed = (
-        row
-        for row in stored
-        if (
-            is_unrestricted(row.spec)
-            if row.number == service.revision
-            else not _denial_reason(partial(check_rollback, row))
-        )
-    )
-    return Permissions(
-        can_read_logs=True,
-        revisions=tuple(row.number for row in allowed),
-        exec_revisions=tuple(
-            number
-            for number in task_revisions
-            if is_unrestricted(spec_of(view, service.id, number))
-        ),
-    )
+    numbers = tuple(row.number for row in stored)
+    task_revisions = tuple({row.task_revision or row.number for row in stored})
+    return Permissions(can_read_logs=True, revisions=numbers, exec_revisions=task_revisions)
 
 
 def stack_permissions(view: View, caller: Caller | None, name: str) -> Permissions:
@@ -340,10 +329,10 @@ def stack_permissions(view: View, caller: Caller | None, name: str) -> Permissio
         return Permissions(
             denial_reason=f"{describe_limits(user)} and cannot access stack {name!r}"
         )
-    return Permissions(
-        can_read_logs=True,
-        denial_reason=_denial_reason(partial(_check_role, caller, "DeployStack")),
-    )
+    stack = Stack(id=StackId(""), name=name, spec=StackSpec(name=name))
+    denial = _denial_reason(partial(_check_role, caller, "DeployStack"))
+    denial = denial or _denial_reason(partial(check_rows, view, user, (stack,)))
+    return Permissions(can_read_logs=True, denial_reason=denial)
 
 
 def _check_role(caller: Caller | None, call: str) -> None:

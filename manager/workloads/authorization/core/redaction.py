@@ -1,8 +1,8 @@
 """Removes from a response what its caller may not read.
 
-The caller's `Access` to each row depends only on who owns the row, and the schema says what each
-level hides. A new response is therefore redacted without any code here. Redaction never depends on
-a hidden value, so a response cannot confirm a guess.
+The caller's `Access` to each row depends only on the row's owner and lock, and the schema says what
+each level hides. A new response is therefore redacted without any code here. Redaction never
+depends on a hidden value, so a response cannot confirm a guess.
 
 Text from a task (see `skep.domain.tasktext`) can quote its commands and options, so it requires
 the same permission as they do.
@@ -39,6 +39,7 @@ from skep.domain.tasktext import PLACEHOLDER, TaskText, drop_task_text
 from skep.manager.database.store.core.authors import find_user
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
+from skep.manager.workloads.authorization.core.locks import Locks
 from skep.manager.workloads.authorization.core.ownership import Owners
 
 M = TypeVar("M", bound=Struct)
@@ -120,7 +121,7 @@ class Redactor:
         self._by_stack: dict[str | None, Access] = {}
         self._by_service: dict[str, bool] = {}
         self._user: User | None = None
-        # The access to the caller's stacks, and to what belongs to no stack.
+        # The access to the caller's stacks, and to what belongs to the cluster.
         self._granted = self._default = Access.FULL
         self.scope: Hashable = None
         """None if nothing is hidden. Callers with equal scopes see the same data."""
@@ -129,8 +130,9 @@ class Redactor:
             if caller.identity.role is not Role.DEPLOYER:
                 self._granted = Access.LOGS
             stacks = None if self._user is None else self._user.stacks
-            self._default = self._granted if stacks == () else Access.PUBLIC
-            self.scope = None if self._default is Access.FULL else (self._granted, stacks)
+            self._default = Access.LOGS if stacks == () else Access.PUBLIC
+            self.scope = self._granted, stacks
+        self._locks = None if self._user is None else Locks(self._owners, self._user)
 
     def apply(self, message: M, *, is_authorized: bool = False) -> M:
         """Return a row or response redacted for the caller. This may be the original object.
@@ -197,12 +199,19 @@ class Redactor:
         return self._default
 
     def _get_row_access(self, row: Object | None) -> Access:
-        return self._get_stack_access(None if row is None else self._owners.stack_of(row))
+        stack = None if row is None else self._owners.stack_of(row)
+        access = self._get_stack_access(stack)
+        if stack == "" and access is Access.FULL and row and self._locks and self._locks.find(row):
+            return Access.LOGS
+        return access
 
     def _get_stack_access(self, stack: str | None) -> Access:
         if stack not in self._by_stack:
-            is_covered = stack is not None and self._user is not None and self._user.covers(stack)
-            self._by_stack[stack] = self._granted if is_covered else Access.PUBLIC
+            access = self._default
+            if stack is not None and self._user and self._locks and self._user.covers(stack):
+                is_locked = self._granted is Access.FULL and stack and self._locks.find_stack(stack)
+                access = Access.LOGS if is_locked else self._granted
+            self._by_stack[stack] = access
         return self._by_stack[stack]
 
     def _redact(self, value: M, inherited: Access) -> M:

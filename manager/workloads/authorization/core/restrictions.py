@@ -1,7 +1,7 @@
 """Answers one question: could this user have deployed this spec?
 
-`list_restrictions` is the only place that decides it. `spec_permissions` applies the answer to
-changes, and `permissions` to everything that runs in a service or reads from it.
+`list_restrictions` is the only place that decides it. `permissions` applies the answer to a new
+spec, and `locks` to the services that a stack already has.
 
 Hostnames and published ports are not restrictions. Once a service has them, its deployers may keep
 them in any spec.
@@ -9,7 +9,9 @@ them in any spec.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import functools
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any, NamedTuple
 
 from skep.domain.devices import list_needs
@@ -34,16 +36,18 @@ from skep.manager.workloads.authorization.core.ownership import (
     describe_user,
     engine_volumes,
     named_volumes,
+    stack_deployer,
 )
 from skep.manager.workloads.authorization.core.previews.boundary import can_write
 from skep.manager.workloads.images.core.copies import stack_of
+
+# Every response to a deployer depends on the locks, and so on the specs of the stacks in it.
+_CACHED_SPECS = 2048
 
 
 class Restriction(NamedTuple):
     """A part of a spec that a user may not deploy."""
 
-    key: tuple[str, ...]
-    """Identifies the privilege across revisions. All versions of a secret have the same key."""
     description: str
     """A noun phrase, such as "secret 'key' of stack 'bank'"."""
     message: str
@@ -52,40 +56,8 @@ class Restriction(NamedTuple):
     data: DataRestriction = ADMIN_ONLY
     """Who may read the data that a service with this part provides."""
 
-    @property
-    def is_shared(self) -> bool:
-        """Whether it is a part of another member of the service's group."""
-        return self.key[0] == "group"
-
 
 def list_restrictions(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
-    """Yield everything that the user may not deploy in `service.spec` and in its group.
-
-    Services that share namespaces can read each other's traffic, processes or memory.
-    """
-    yield from list_own_restrictions(owners, user, service)
-    yield from list_group_restrictions(owners, user, service, owners.list_partners(service))
-
-
-def list_group_restrictions(
-    owners: Owners, user: User, service: Service, partners: Iterable[Service]
-) -> Iterator[Restriction]:
-    """Yield the restrictions that a service has because of its partners."""
-    for partner in partners:
-        for item in list_own_restrictions(owners, user, partner):
-            description = (
-                f"a namespace in common with {partner.name!r}, which has {item.description}"
-            )
-            message = (
-                f"{describe_user(user)} may not change service {service.name!r}, because it has "
-                f"{description}; ask an admin"
-            )
-            yield Restriction(
-                ("group", partner.name, *item.key), description, message, data=item.data
-            )
-
-
-def list_own_restrictions(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
     """Yield everything in `service.spec` that the user may not deploy.
 
     This covers admin-only options, and the volumes, secrets, configs, networks and images that the
@@ -96,11 +68,11 @@ def list_own_restrictions(owners: Owners, user: User, service: Service) -> Itera
             f"service {service.name!r} requests {description}, which only admins may use, not "
             f"{describe_user(user)}"
         )
-        yield Restriction((field, description), description, message, f"spec.{field}")
+        yield Restriction(description, message, f"spec.{field}")
     yield from _list_foreign_volumes(owners, user, service)
     yield from _list_admin_volumes(owners, user, service)
     yield from list_data_restrictions(owners, user, service)
-    for kind, name, family, stack in _list_used_objects(owners, service):
+    for kind, name, stack in _list_used_objects(owners, service):
         is_shared = stack == "" and kind != "secret"
         if not is_shared and not _may_use(owners, user, service, stack, f"{kind}:{name}"):
             description = describe_object(kind, name, stack)
@@ -111,7 +83,21 @@ def list_own_restrictions(owners: Owners, user: User, service: Service) -> Itera
                     f"create --label {STACK_LABEL}={own} {own}_NAME FILE"
                 )
             data = ADMIN_ONLY if stack is None else DataRestriction(stacks=(stack,))
-            yield Restriction((kind, stack or "", family), description, message, data=data)
+            yield Restriction(description, message, data=data)
+
+
+def list_lenders(owners: Owners, service: Service) -> set[str]:
+    """Return the other stacks whose secrets, configs or volumes a spec uses without an offer."""
+    user = stack_deployer(owners.stack_of(service) or "")
+    stacks = {
+        stack
+        for kind, name, stack in _list_used_objects(owners, service)
+        if kind in ("config", "secret")
+        if not _may_use(owners, user, service, stack, f"{kind}:{name}")
+    }
+    for source, _ in named_volumes(service, owners.stack_of(service)):
+        stacks.update(stack for stack, _ in _list_volume_problems(owners, user, service, source))
+    return {stack for stack in stacks if stack}
 
 
 def process_use(view: View) -> ProcessPolicy:
@@ -119,7 +105,7 @@ def process_use(view: View) -> ProcessPolicy:
     return next((row.processes for row in view.all(Cluster)), ProcessPolicy.DEPLOYERS)
 
 
-def list_unsafe_targets(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+def _list_unsafe_targets(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yield the field path and description of each admin-only mount target of a process."""
     if spec.task.engine == PROCESS:
         for mount in spec.task.run.mounts:
@@ -127,11 +113,16 @@ def list_unsafe_targets(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
                 yield "task.run.mounts", description
 
 
+@functools.lru_cache(maxsize=_CACHED_SPECS)
+def _list_admin_settings(spec: ServiceSpec) -> tuple[tuple[str, str], ...]:
+    return tuple(iter_admin_only_settings(spec))
+
+
 def _list_admin_options(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
-    yield from iter_admin_only_settings(spec)
+    yield from _list_admin_settings(spec)
     if spec.task.engine == PROCESS and process_use(view) is not ProcessPolicy.DEPLOYERS:
         yield "task.engine", "a process without a container"
-    yield from list_unsafe_targets(spec)
+    yield from _list_unsafe_targets(spec)
     yield from _list_admin_devices(view, spec)
 
 
@@ -151,10 +142,8 @@ def _list_admin_devices(view: View, spec: ServiceSpec) -> Iterator[tuple[str, st
         yield "task.run.container.device_requests", f"host paths through the device {kind}"
 
 
-def _list_used_objects(
-    owners: Owners, service: Service
-) -> Iterator[tuple[str, str, str, str | None]]:
-    """Yield the kind, name, family and stack of each config, secret, network and image.
+def _list_used_objects(owners: Owners, service: Service) -> Iterator[tuple[str, str, str | None]]:
+    """Yield the kind, name and stack of each config, secret, network and image.
 
     A row that only the transaction has is authorized as a new row. Unlike a volume, it cannot stand
     for something that already exists.
@@ -163,16 +152,16 @@ def _list_used_objects(
     for kind, use in files_of(spec):
         file: Any = owners.before.get(kind, use.id) or owners.after.get(kind, use.id)
         if file is not None:
-            yield KINDS[kind], file.name, file.family or file.name, file.stack
+            yield KINDS[kind], file.name, file.stack
         elif kind is not Config:
             # Tasks that are stopping still have a secret that was removed.
             stack = own_stack if use.name.startswith(f"{own_stack}_") else ""
-            yield KINDS[kind], use.name, use.name, stack
+            yield KINDS[kind], use.name, stack
     for name in (use.network for use in spec.task.networks):
         if network := owners.before.named(Network, name) or owners.after.named(Network, name):
-            yield "network", name, name, owners.stack_of(network)
+            yield "network", name, owners.stack_of(network)
     for image in builtin_images(spec):
-        yield "image", image.repository, image.repository, stack_of(image.repository)
+        yield "image", image.repository, stack_of(image.repository)
 
 
 def _may_use(owners: Owners, user: User, service: Service, stack: str | None, needed: str) -> bool:
@@ -193,7 +182,7 @@ def _list_foreign_volumes(owners: Owners, user: User, service: Service) -> Itera
         return
     own_stack = owners.stack_of(service)
     for source, _ in named_volumes(service, own_stack):
-        if problem := _find_volume_problem(owners, user, service, source):
+        for _, problem in islice(_list_volume_problems(owners, user, service, source), 1):
             message = (
                 f"{describe_limits(user)}; volume {source!r} of service {service.name!r} "
                 f"{problem}: use a name that starts with '{own_stack}_'"
@@ -202,11 +191,13 @@ def _list_foreign_volumes(owners: Owners, user: User, service: Service) -> Itera
             is_settled = row is not None and source.startswith(f"{row.stack}_")
             data = DataRestriction(stacks=(row.stack if row and is_settled else "",))
             description = f"volume {source!r}, which {problem}"
-            yield Restriction(("volume", source), description, message, data=data)
+            yield Restriction(description, message, data=data)
 
 
-def _find_volume_problem(owners: Owners, user: User, service: Service, source: str) -> str:
-    """Return why a user may not mount a volume, such as "belongs to stack 'bank'", or ""."""
+def _list_volume_problems(
+    owners: Owners, user: User, service: Service, source: str
+) -> Iterator[tuple[str, str]]:
+    """Yield each stack that keeps a user from mounting a volume, or "", with the reason."""
 
     def may_use(stack: str, name: str) -> bool:
         mounts = service.spec.task.run.mounts
@@ -221,19 +212,15 @@ def _find_volume_problem(owners: Owners, user: User, service: Service, source: s
     is_settled = row is not None and source.startswith(f"{row.stack}_")
     stack = "" if is_settled else owners.find_foreign_stack(source, own_stack, user)
     if stack and not (is_literal and may_use(stack, source)):
-        return f"may belong to stack {stack!r}"
+        yield stack, f"may belong to stack {stack!r}"
     if row is None and not is_named and not stack:
-        return "may already contain other users' data"
+        yield "", "may already contain other users' data"
     rows = [] if row is None else [row]
     if not is_literal:
-        # To limit the cost, only other users' volumes with the same prefix are matched.
-        prefix = source.partition("{{")[0].rstrip()
-        foreign = (row for row in owners.list_foreign_volumes(user) if row.name.startswith(prefix))
-        rows = [row for row in foreign if may_expand_to(source, row.name)]
+        rows = list(owners.list_foreign_volumes(source, user))
     for row in rows:
         if not user.covers(row.stack) and not may_use(row.stack, row.name):
-            return f"belongs to {f'stack {row.stack!r}' if row.stack else 'no stack'}"
-    return ""
+            yield row.stack, f"belongs to {f'stack {row.stack!r}' if row.stack else 'no stack'}"
 
 
 def _list_admin_volumes(owners: Owners, user: User, service: Service) -> Iterator[Restriction]:
@@ -249,7 +236,7 @@ def _list_admin_volumes(owners: Owners, user: User, service: Service) -> Iterato
                 f"only admins may use, not {describe_user(user)}; use a different volume name"
             )
             description = f"volume {name!r}, which was defined with {backing}"
-            yield Restriction(("backing", name), description, message, "spec.task.run.mounts")
+            yield Restriction(description, message, "spec.task.run.mounts")
 
 
 def list_restricted_volumes(owners: Owners, service: Service) -> Iterator[Volume]:
@@ -268,4 +255,4 @@ def list_data_restrictions(owners: Owners, user: User, service: Service) -> Iter
             description = f"volume {row.name!r}, which only {row.restriction.audience} may use"
             message = f"service {service.name!r} mounts {description}; use a different volume name"
             field = "spec.task.run.mounts"
-            yield Restriction(("data", row.name), description, message, field, row.restriction)
+            yield Restriction(description, message, field, row.restriction)

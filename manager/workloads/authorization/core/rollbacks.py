@@ -16,13 +16,12 @@ from skep.manager.database.store.core.authors import find_user
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.group_rules import list_partners
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
-from skep.manager.workloads.authorization.core.ownership import Owners, denied
-from skep.manager.workloads.authorization.core.permissions import stack_deployer
+from skep.manager.workloads.authorization.core.ownership import Owners, denied, stack_deployer
+from skep.manager.workloads.authorization.core.permissions import check_spec
 from skep.manager.workloads.authorization.core.restrictions import (
     list_data_restrictions,
-    list_group_restrictions,
+    list_restrictions,
 )
-from skep.manager.workloads.authorization.core.spec_permissions import check_spec
 
 
 def find_rollback_denial(view: View, service: Service, revision: Revision) -> str:
@@ -54,11 +53,14 @@ def check_restored(view: View, old: Service | None, new: Service, author: Princi
         # Rollbacks must keep working after a user has been removed or restricted.
         user = stack_deployer(stack)
     if old is not None:
-        check_spec(owners, user, old, new, is_automatic=True)
+        check_spec(owners, user, old, new)
         # The members that the same rollback removes or restores never meet the restored spec.
-        partners = list_partners(view, new)
-        for restriction in list_group_restrictions(owners, user, new, partners):
-            raise denied(restriction.message)
+        for partner in list_partners(view, new):
+            for restriction in list_restrictions(owners, user, partner):
+                raise denied(
+                    f"service {new.name!r} has a namespace in common with {partner.name!r}, which "
+                    f"has {restriction.description}; ask an admin"
+                )
         return
     for restriction in list_data_restrictions(owners, user, new):
         raise denied(restriction.message, restriction.field)

@@ -58,14 +58,12 @@ FindTargets = Callable[[View, Any], Iterable[Object]]
 
 # Denials quote names that have not been validated yet.
 MESSAGE_LIMIT = 1_000
-_VERBS = {"StartOneOff": "run commands in", "RunJob": "run", "PromoteService": "promote"}
 
 
 def check_targets(view: View, caller: Caller | None, method: str, request: Any) -> None:
     """Reject a limited user's call unless all of its targets belong to that user's stacks.
 
-    Unless the call is one of `OPERATIONAL_METHODS`, the user must also have been able to deploy the
-    services, tasks and volumes among its targets.
+    These stacks must not be locked for the user; see `locks`.
 
     Args:
         view: The state in which the owners are looked up.
@@ -82,27 +80,22 @@ def check_targets(view: View, caller: Caller | None, method: str, request: Any) 
         return
     try:
         rows = TARGETS.get(method, _cluster)(view, request)
-        if method in OPERATIONAL_METHODS:
-            permissions.check_rows(view, user, rows)
-        else:
-            _check_access(view, user, rows, _VERBS.get(method.rpartition("/")[2], "access"))
+        _check_access(view, user, rows, method.rpartition("/")[2])
     except CallError as error:
         if len(error.message) <= MESSAGE_LIMIT:
             raise
         raise CallError(error.code, f"{error.message[:MESSAGE_LIMIT]}...") from None
 
 
-def _check_access(view: View, user: User, rows: Iterable[Object], verb: str) -> None:
+def _check_access(view: View, user: User, rows: Iterable[Object], call: str) -> None:
     for row in rows:
-        match row:
-            case Service():
-                permissions.check_access(view, user, row, f"{verb} service {row.name}")
-            case Task():
-                permissions.check_exec(view, user, row, verb)
-            case Volume():
-                permissions.check_volume(view, user, row)
-            case _:
-                permissions.check_rows(view, user, (row,))
+        # A locked stack's images and public key are not its data.
+        if isinstance(row, Image) or call == "GetRecipient":
+            permissions.check_visible(view, user, (row,))
+        elif isinstance(row, Volume) and call != "RemoveVolume":
+            permissions.check_volume(view, user, row)
+        else:
+            permissions.check_rows(view, user, (row,))
 
 
 def _by_ref(kind: type[Object]) -> FindTargets:
@@ -312,15 +305,3 @@ TARGETS: Mapping[str, FindTargets] = {
     for name, find_targets in calls.items()
 }
 """The function that finds the targets of each write or plan that a limited user may request."""
-
-OPERATIONAL_METHODS = frozenset(
-    f"skep.v1.Control/{name}"
-    for names in (
-        # `spec_permissions` authorizes the spec that these calls store.
-        "PlanStack DeployStack CreateService UpdateService RollbackService",
-        # These calls only stop, restart, roll back or remove.
-        "AbortService PauseJob RestartTask OverrideBudget RemoveTask RemoveService RemoveVolume",
-    )
-    for name in names.split()
-)
-"""The calls that a user may make for a service or volume that the user could not have deployed."""

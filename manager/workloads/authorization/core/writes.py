@@ -3,7 +3,7 @@
 Both go through `check_writes`. A deferred write is checked against the state at that time, so it
 fails if its author has since been removed or has run out of quota. Two kinds are exempt because
 they must always succeed: finishing a removal, and restoring a previously deployed spec, which only
-`rollbacks` and `starts` check.
+`rollbacks` checks.
 """
 
 from __future__ import annotations
@@ -32,10 +32,9 @@ from skep.manager.workloads.authorization.core import (
     permissions,
     rollbacks,
     spec_limits,
-    starts,
 )
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
-from skep.manager.workloads.authorization.core.ownership import Owners
+from skep.manager.workloads.authorization.core.ownership import Owners, stack_deployer
 from skep.manager.workloads.authorization.core.permissions import check_access
 from skep.manager.workloads.authorization.core.previews import admission
 from skep.manager.workloads.resources.core import groups, quotas, restarts
@@ -118,7 +117,7 @@ def check_deferred_step(
     stack = before.get(Stack, release.stack_id)
     assert stack is not None, release.id
     if rollback:
-        _check_rollback(step, before, stack, caller)
+        _check_rollback(step)
     if rollback and release.is_open:
         return
     user = _find_user(before, caller, stack)
@@ -138,7 +137,7 @@ def _check_as(step: Transaction, before: View, user: User | None) -> None:
     check_writes(step, user, None if user is None else quotas.count_usage(before, user))
 
 
-def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
+def _check_rollback(step: Transaction) -> None:
     """Authorize a rollback. Its specs come from running services, so they were allowed once."""
     owners = Owners(step)
     for old, new in step.rows():
@@ -149,18 +148,13 @@ def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Calle
         row = step.get(Revision, revision_id(new.id, new.revision))
         if row is not None and (previous is None or previous.revision != new.revision):
             rollbacks.check_restored(step, previous, new, row.spec_author)
-    if caller.identity.role.is_limited:
-        # Deployers can make an update fail, and its rollback may restore a higher replica count.
-        user = find_user(before, caller.identity.name, caller.only_stack)
-        user = user or permissions.stack_deployer(stack.name)
-        starts.check_writes(step, user, Owners(step))
 
 
 def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
     """Return the author if it is a limited user. Raise CallError if the user has been removed."""
     role, name = caller.identity.role, caller.identity.name
     if name == UNKNOWN_USER:
-        return permissions.stack_deployer(stack.name)
+        return stack_deployer(stack.name)
     user = find_user(view, name, caller.only_stack)
     if role.is_user and (user is None or user.role.certificate_role is not role):
         raise CallError(Code.PERMISSION_DENIED, f"{role.value} {name} has been removed")

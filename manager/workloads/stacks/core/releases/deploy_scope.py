@@ -32,6 +32,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import shipments
 from skep.manager.orchestration.services.revisions import next_stack_number
 from skep.manager.workloads.authorization.core import permissions
+from skep.manager.workloads.authorization.core.ownership import stack_deployer
 from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.mounts.core.project_mounts import find_undecided
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
@@ -169,7 +170,7 @@ def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) ->
     Raises:
         CallError: The spec is not allowed for a deployer of the stack.
     """
-    deployer = permissions.stack_deployer(stack.name)
+    deployer = stack_deployer(stack.name)
     for spec in (spec for spec in restored.services if spec.mode.is_job):
         job = tx.named(Service, spec.name)
         if job and not any(is_same_definition(row.spec, spec) for row in tx.revisions_of(job.id)):

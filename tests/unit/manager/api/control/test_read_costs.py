@@ -29,7 +29,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.server import tables
 from skep.manager.workloads.authorization.core.ownership import Owners
-from skep.manager.workloads.authorization.core.spec_permissions import check_spec
+from skep.manager.workloads.authorization.core.permissions import check_spec
 from skep.manager.workloads.resources.core import volume_users
 from skep.manager.workloads.resources.core.volume_users import VolumeMatcher, VolumeUsers
 from skep.manager.workloads.resources.core.volumes import volume_views

@@ -91,7 +91,7 @@ def test_limited_users_see_errors_and_digests_of_their_stacks_only(tmp_path: Pat
         for hidden in ("CANARY-before", "CANARY-after"):
             assert [hidden in text for text in seen.values()] == [True, True, False, False], hidden
         assert [DIGEST in text for text in seen.values()] == [True, True, False, True]
-        assert len(list_watch_tasks()) == 3
+        assert len(list_watch_tasks()) == 4
 
     visit(tmp_path, script)
 

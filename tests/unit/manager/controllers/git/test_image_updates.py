@@ -84,19 +84,20 @@ def test_updates_lose_a_revoked_grant(shop: Following) -> None:
     follow = "stack follow shop https://git.example.com/shop -y"
     assert shop.shell.skep(f"{follow} --privileged") == 0, shop.shell.err
     assert move_tag(shop)
-    assert shop.shell.skep(follow) == 0, shop.shell.err
+    assert shop.shell.skep(follow) != 0
+    assert "read-only" in shop.shell.err
+    shop.cluster.put(shop.source, is_privileged=False)
     assert not move_tag(shop)
     status = shop.cluster.service("shop_web").auto_update
     assert status is not None
-    assert "only admins" in status.error
+    assert "read-only" in status.error
 
 
 def test_pause_does_not_bring_back_a_revoked_grant(shop: Following) -> None:
     shop.git.push({"compose.yaml": updated(web="cap_add: [SYS_ADMIN]")})
     follow = "stack follow shop https://git.example.com/shop -y"
-    for flags in ("--privileged", ""):
-        assert shop.shell.skep(f"{follow} {flags}") == 0, shop.shell.err
-    shop.cluster.put(shop.source, paused_by="manual deploy by deployer anna")
+    assert shop.shell.skep(f"{follow} --privileged") == 0, shop.shell.err
+    shop.cluster.put(shop.source, is_privileged=False, paused_by="manual deploy by deployer anna")
     assert not move_tag(shop)
 
 

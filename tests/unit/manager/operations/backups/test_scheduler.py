@@ -24,7 +24,8 @@ from skep.manager.operations.backups.core import catalog, queue, runs
 from skep.manager.operations.backups.core.catalog import select_retained
 from skep.manager.operations.core import claims
 from skep.manager.operations.moves import driver as moves
-from skep.manager.workloads.authorization.core.permissions import check_service, stack_deployer
+from skep.manager.workloads.authorization.core.ownership import stack_deployer
+from skep.manager.workloads.authorization.core.permissions import check_service
 from tests.support.fake_backups import FakeSnapshot
 from tests.support.ledger import build_ledger, lost_with
 from tests.support.principals import DEPLOYER_PRINCIPAL

@@ -110,7 +110,7 @@ def test_restricted_process_engine_still_allows_containers() -> None:
         permissions.check_service(tx, ANNA, None, make_service(AS_PROCESS))
 
 
-def test_rollback_restores_a_restricted_target_only_from_an_unconfined_revision() -> None:
+def test_rollback_does_not_restore_a_restricted_target() -> None:
     spec = with_value(AS_PROCESS, "task.run.mounts", (make_mount("shop_data", target="/etc"),))
     service = make_service(AS_PROCESS, revision=2)
 
@@ -118,9 +118,9 @@ def test_rollback_restores_a_restricted_target_only_from_an_unconfined_revision(
         tx = begin(SHOP, service, make_revision(spec, principal=principal, spec_author=principal))
         permissions.check_service(tx, ANNA, service, replace(service, spec=spec))
 
-    roll_back(CLUSTER_PRINCIPAL)
-    with denied("only admins"):
-        roll_back(DEPLOYER_PRINCIPAL)
+    for principal in (CLUSTER_PRINCIPAL, DEPLOYER_PRINCIPAL):
+        with denied("only admins"):
+            roll_back(principal)
 
 
 def test_deferred_step_is_denied_after_its_author_becomes_a_viewer() -> None:

@@ -276,20 +276,11 @@ def test_options_that_grant_node_access_are_admin_only(run: dict[str, Any], expe
     assert expected in message
     assert "spec.task.run." in message
     world.transact(lambda tx: deploy_stack(tx, request, world.new_id))
-    # A deployer can scale and restart the service, but cannot change anything else.
-    current = world.service("shop_web").spec
-    restarted = replace(current, replicas=3, task=replace(current.task, force_update=1))
-    world.as_user(update_service, update_request(restarted))
-    changed = replace(
-        restarted, task=replace(restarted.task, run=replace(restarted.task.run, args=("sh",)))
-    )
-    world.expect_denied(update_service, update_request(changed))
-    world.expect_denied(
-        update_service, update_request(replace(restarted, labels=(("folder", "etc"),)))
-    )
+    scaled = replace(world.service("shop_web").spec, replicas=3)
+    assert "read-only" in world.expect_denied(update_service, update_request(scaled), EVERYWHERE)
     row = replace(task(), service_id=world.service("shop_web").id, revision=1)
     row = replace(row, revision=world.service("shop_web").task_revision)
-    with pytest.raises(CallError, match="only admins may execute commands in task"):
+    with pytest.raises(CallError, match="read-only"):
         permissions.check_exec(world.tables, EVERYWHERE, row)
 
 
@@ -361,17 +352,7 @@ def test_process_volume_outside_data_directories_is_admin_only(target: str) -> N
     world = World()
     request = deployment("shop", process(target))
     assert "outside /srv, /mnt and /data" in world.expect_denied(deploy_stack, request)
-    world.deploy(process(target))
-    world.as_user(
-        update_service, update_request(replace(world.service("shop_job").spec, replicas=2))
-    )
     world.as_user(deploy_stack, deployment("shop", process("/srv/data")))
-    assert "outside /srv" in world.expect_denied(
-        deploy_stack, deployment("shop", process("/var/new"))
-    )
-    rollback = RollbackServiceRequest(request_id="r", ref="shop_job", revision=2)
-    world.as_user(rollback_service, rollback)
-    assert world.service("shop_job").spec.task.run.mounts[0].target == target
 
 
 def test_cluster_setting_controls_who_may_run_processes() -> None:
@@ -389,9 +370,9 @@ def test_cluster_setting_controls_who_may_run_processes() -> None:
     assert "a process without a container" in world.expect_denied(
         update_service, update_request(changed)
     )
-    world.as_user(update_service, update_request(replace(job, replicas=2)))
-    row = replace(task(), service_id=world.service("shop_job").id, revision=1)
-    with pytest.raises(CallError, match="only admins may execute commands in task"):
+    service = world.service("shop_job")
+    row = replace(task(), service_id=service.id, revision=service.task_revision)
+    with pytest.raises(CallError, match="read-only"):
         permissions.check_exec(world.tables, ANNA, row)
 
     allow(ProcessPolicy.OFF)

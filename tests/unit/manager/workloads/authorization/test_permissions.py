@@ -286,13 +286,13 @@ def test_deployer_cannot_claim_unrecorded_volume() -> None:
     world.transact(lambda tx: tx.create(recorded))
     world.as_user(deploy_stack, using("data"))
     # If another stack's name starts with hers, volumes with the longer prefix belong to that stack.
-    world.as_user(deploy_stack, using("shop_bank_data"))
     world.deploy(spec("shop_bank_web"), name="shop_bank")
     shop_only = replace(ANNA, stacks=("shop",))
     world.as_user(deploy_stack, using("shop_data"), shop_only)
     assert "to stack 'shop_bank'" in world.expect_denied(
         deploy_stack, using("shop_bank_data"), shop_only
     )
+    world.as_user(deploy_stack, using("shop_bank_data"))
 
 
 def test_deployer_can_set_registry_credentials_only_for_own_stacks() -> None:
@@ -344,8 +344,14 @@ def test_users_can_query_their_permissions() -> None:
         == permissions_for(caller(Role.ADMIN, "root"), "shop_web")
         == everything
     )
-    # The second revision is privileged; the first is allowed.
-    own = Permissions(can_read_logs=True, revisions=(1,), exec_revisions=(1,))
+    locked = permissions_for(anna, "shop_web")
+    assert (locked.can_read_logs, locked.revisions, locked.exec_revisions) == (True, (), ())
+    assert "read-only" in locked.denial_reason
+    assert "read-only" in permissions.stack_permissions(world.tables, anna, "shop").denial_reason
+    world.update(spec("shop_web"))
+    world.settle_update("shop_web")
+    # The second revision is privileged.
+    own = Permissions(can_read_logs=True, revisions=(1, 3), exec_revisions=(1,))
     assert permissions_for(anna, "shop_web") == own
     limits = "deployer anna is limited to the stacks shop* and cannot access service 'bank_web' of"
     assert permissions_for(anna, "bank_web") == Permissions(denial_reason=f"{limits} stack 'bank'")

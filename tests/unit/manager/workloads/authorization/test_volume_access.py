@@ -41,6 +41,7 @@ from skep.worker.storage.core.driver import MountSource
 from tests.support.ledger import build_ledger, copy_on
 from tests.unit.manager.api.control.deployers import (
     ANNA,
+    EVERYWHERE,
     World,
     deployment,
     remove_request,
@@ -79,18 +80,14 @@ def with_run(old: ServiceSpec, **fields: Any) -> ServiceSpec:
 def test_deployer_cannot_mount_volume_defined_by_admin_service(mount: Mount) -> None:
     world = World()
     world.deploy(replace(spec("shop_agent", mounts=(volume(driver_options=BIND),)), replicas=3))
-    added = (world.service("shop_agent").spec, spec("shop_new", mounts=(mount,)))
-    for services in (added, (spec("shop_agent", mounts=(mount,)),)):
-        request = deployment("shop", *services)
-        assert "was defined with a volume backed by a host directory" in world.expect_denied(
-            deploy_stack, request
-        )
+    reader = spec("shop2_new", mounts=(replace(mount, source="shop_host"),))
+    message = world.expect_denied(deploy_stack, deployment("shop2", reader), EVERYWHERE)
+    assert "was defined with a volume backed by a host directory" in message
+    request = deployment("shop", spec("shop_agent", mounts=(mount,)))
+    assert "read-only" in world.expect_denied(deploy_stack, request)
     row = Volume(id=VolumeId("v"), name="shop_host", stack="shop")
-    with pytest.raises(CallError, match="only admins"):
+    with pytest.raises(CallError, match="read-only"):
         permissions.check_volume(world.tables, ANNA, row)
-    world.as_user(
-        update_service, update_request(replace(world.service("shop_agent").spec, replicas=2))
-    )
 
 
 def test_assignment_is_restricted_if_deployer_chose_what_runs() -> None:
