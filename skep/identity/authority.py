@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import ClusterId, replace
 from skep.domain.identity import Identity, IssuedIdentity, Role
-from skep.domain.rows.authority import Authority, JoinKey
+from skep.domain.rows.authority import JOIN_TOKEN_LIFETIME_S, Authority, JoinKey
 from skep.identity import certificates
 from skep.identity.certificates import KeyPair, Lifetime
 from skep.runtime.env import Ids
@@ -17,13 +17,14 @@ _JOIN_ROLES = {Role.WORKER: Role.JOIN_WORKER, Role.MANAGER: Role.JOIN_MANAGER}
 def create_authority(cluster_id: ClusterId, wall_ns: int, ids: Ids) -> Authority:
     """Create the CA for a new cluster, with a new root certificate and join keys."""
     root = certificates.new_root(cluster_id, wall_ns)
+    lifetime = Lifetime(wall_ns, JOIN_TOKEN_LIFETIME_S)
     return Authority(
         id=cluster_id,
         certificate=root.certificate,
         key=root.key,
         roots=root.certificate,
-        worker_join=_join_key(cluster_id, root, Role.WORKER, Lifetime(wall_ns, 0), ids),
-        manager_join=_join_key(cluster_id, root, Role.MANAGER, Lifetime(wall_ns, 0), ids),
+        worker_join=_join_key(cluster_id, root, Role.WORKER, lifetime, ids),
+        manager_join=_join_key(cluster_id, root, Role.MANAGER, lifetime, ids),
     )
 
 
@@ -36,6 +37,13 @@ def with_new_join_key(ca: Authority, role: Role, lifetime: Lifetime, ids: Ids) -
     return replace(ca, manager_join=key) if role is Role.MANAGER else replace(ca, worker_join=key)
 
 
+def with_new_join_keys(ca: Authority, wall_ns: int, ids: Ids) -> Authority:
+    """Return the CA with both join keys replaced. Each keeps its lifetime."""
+    for role in _JOIN_ROLES:
+        ca = with_new_join_key(ca, role, Lifetime(wall_ns, ca.join_key(role).lifetime_s), ids)
+    return ca
+
+
 def with_new_root(ca: Authority, wall_ns: int, ids: Ids) -> Authority:
     """Return the CA with a new signing root. The old root remains trusted; see `Authority`.
 
@@ -43,20 +51,15 @@ def with_new_root(ca: Authority, wall_ns: int, ids: Ids) -> Authority:
     """
     cluster_id = ClusterId(ca.id)
     root = certificates.new_root(cluster_id, wall_ns)
-    return replace(
+    rotated = replace(
         ca,
         certificate=root.certificate,
         key=root.key,
         roots=ca.certificate + root.certificate,
         cross_signed=certificates.cross_sign(_root(ca), root.certificate),
         serial=ca.serial + 1,
-        worker_join=_join_key(
-            cluster_id, root, Role.WORKER, Lifetime(wall_ns, ca.worker_join.lifetime_s), ids
-        ),
-        manager_join=_join_key(
-            cluster_id, root, Role.MANAGER, Lifetime(wall_ns, ca.manager_join.lifetime_s), ids
-        ),
     )
+    return with_new_join_keys(rotated, wall_ns, ids)
 
 
 def issue(

@@ -276,7 +276,8 @@ def find_join_certificates(
         )
     if not join_certificates:
         raise Rejected(
-            "the cluster no longer accepts this token; get the current one with: skep join-token"
+            "the cluster no longer accepts this token, which has expired or was rotated; to get "
+            "the current one, run 'skep join-token worker' (or 'manager') on a manager"
         )
     return _pem(roots[0]), _pem(join_certificates[0])
 

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from skep.api import codec
 from skep.domain.address import is_plain_ip, parse_address
-from skep.domain.base import ClusterId, NodeId, Struct, replace
+from skep.domain.base import SECOND_NS, ClusterId, NodeId, Struct, replace
 from skep.domain.identity import Caller, Identity, IssuedIdentity, Role, current_caller
 from skep.domain.messages.joining import (
     AuthorityView,
@@ -66,6 +66,8 @@ log = logging.getLogger(__name__)
 SERVICE = "skep.v1.Identity"
 # Enough time to log in to a machine and paste the join command.
 MIN_TOKEN_TTL_S = 60
+# A token that is about to expire is replaced instead of returned, so that there is time to use it.
+MAX_TOKEN_MARGIN_S = 15 * 60
 
 Q = TypeVar("Q", bound=Struct)
 
@@ -303,7 +305,8 @@ class IdentityService:
                 f"lifetime_s: the token lifetime must be at least {MIN_TOKEN_TTL_S} seconds",
                 field="lifetime_s",
             )
-        if request.rotate or _expires_at_ns(current_key) <= self.env.wall():
+        margin_ns = min(current_key.lifetime_s // 10, MAX_TOKEN_MARGIN_S) * SECOND_NS
+        if request.rotate or _expires_at_ns(current_key) - margin_ns <= self.env.wall():
             lifetime, ids = Lifetime(self.store.wall_ns, lifetime_s), self.env.ids
             await self._change_authority(
                 lambda authority: authorities.with_new_join_key(authority, role, lifetime, ids)

@@ -26,6 +26,13 @@ def join_token(options: JoinTokenOptions) -> None:
         raise Failure("--package requires --format cloud-init", Exit.USAGE)
     if options.quiet and is_cloud_init:
         raise Failure("--quiet cannot be used with --format cloud-init", Exit.USAGE)
+    if is_cloud_init and role is NodeRole.MANAGER:
+        raise Failure(
+            "a manager token cannot go into cloud-init data, which every process on the machine "
+            "can read; run 'skep join-token worker --format cloud-init', then 'skep node promote "
+            "NODE'",
+            Exit.USAGE,
+        )
     source = cloudinit.parse_source(options.package) if options.package else None
     location = mesh.parse_location(options.public_addr, options.site)
 
@@ -39,16 +46,14 @@ def join_token(options: JoinTokenOptions) -> None:
             expires_at = datetime.datetime.fromtimestamp(
                 response.expires_at_ns // SECOND_NS
             ).astimezone()
-            output.note(f"this token expires at {expires_at:%Y-%m-%d %H:%M %Z}")
+            advice = "; for machines that start later, add --expires DURATION" * is_cloud_init
+            output.note(f"this token expires at {expires_at:%Y-%m-%d %H:%M %Z}{advice}")
         if options.quiet:
             print(response.token)
             return
         flags = mesh.format_join_flags(location, response.mesh_mtu)
         if is_cloud_init:
-            data = cloudinit.user_data(
-                options.role, response.token, response.managers, source, flags
-            )
-            print(data, end="")
+            print(cloudinit.user_data(response.token, response.managers, source, flags), end="")
             return
         print(f"To add a {options.role}, install Skep on it and run:\n")
         print(f"    {format_join_command(response, flags)}\n")

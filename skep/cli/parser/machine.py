@@ -151,12 +151,12 @@ def join_token(token: Parser) -> None:
     target(token).add_argument("role", choices=("worker", "manager"))
     token.switch("--rotate", "create a new token and revoke the old one")
     text = (
-        "rotate the token and set the lifetime of this and future tokens, such as 24h; 0 disables "
-        "expiration"
+        "rotate the token and set the lifetime of this and future tokens, such as 720h (initially "
+        "24h); 0 disables expiration"
     )
     token.value("--expires", "DURATION", text, type=seconds)
     token.switch("-q --quiet", "only print the token")
-    text = "print a command (default), or user data that joins a virtual machine on first boot"
+    text = "print a command (default), or user data that joins a worker on first boot"
     token.choice("--format", "text|cloud-init", text, default="text")
     text = (
         "for cloud-init, the Skep Debian package to install; append #sha256=DIGEST to verify it "

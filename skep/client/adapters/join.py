@@ -16,6 +16,7 @@ from typing import TypeVar, cast
 from skep.api import codec
 from skep.domain.address import format_address
 from skep.domain.base import Struct
+from skep.domain.identity import Role
 from skep.domain.messages.joining import JoinRequest, JoinResponse, JoinToken
 from skep.errors import CallError, Code, Rejected
 from skep.identity import certificates
@@ -80,9 +81,10 @@ def fetch_join_credentials(token: JoinToken, host: str, port: int) -> FixedCrede
         chain, root=token.root, public=certificates.public_key(key)
     )
     if certificates.read_expires_at_ns(token_certificate) <= time.time_ns():
+        is_manager = certificates.read_caller(token_certificate).identity.role is Role.JOIN_MANAGER
         raise Rejected(
-            "join token has expired; check this machine's clock, or run 'skep join-token' on a "
-            "manager to get a new token"
+            f"join token has expired; run 'skep join-token {'manager' if is_manager else 'worker'}'"
+            " on a manager to get a new one, or check this machine's clock"
         )
     return FixedCredentials(TlsMaterial(key, token_certificate, root))
 

@@ -143,7 +143,7 @@ class LeaveResponse(Struct, frozen=True, kw_only=True):
 
 
 class GetJoinTokenRequest(Struct, frozen=True, kw_only=True):
-    """Requests the join token for `role`. An expired token is replaced automatically."""
+    """Requests the join token for `role`. It is replaced if it has expired, or is about to."""
 
     role: NodeRole
     rotate: bool = False

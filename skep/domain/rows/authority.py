@@ -12,6 +12,7 @@ from skep.domain.identity import Role
 from skep.domain.rows.objects import Object
 
 NODE_LIFETIME_S = 90 * 86_400
+JOIN_TOKEN_LIFETIME_S = 86_400
 
 
 class JoinKey(Struct, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ _CONFIG_DIR = "/etc/skep"
 _HEAD = """\
 #cloud-config
 # Anyone with this token can join the cluster, and any process on this machine can read it from the
-# metadata service. After all machines have joined, revoke it: 'skep join-token {role} --rotate'.
+# metadata service. After all machines have joined, revoke it: 'skep join-token worker --rotate'.
 """
 _UNIT = f"""\
 [Unit]
@@ -99,13 +99,12 @@ def parse_source(text: str) -> PackageSource:
 
 
 def user_data(
-    role: str,
     token: str,
     managers: tuple[str, ...],
     source: PackageSource | None,
     flags: tuple[str, ...] = (),
 ) -> str:
-    """Return user data that installs Skep from `source`, if given, and joins the cluster.
+    """Return user data that installs Skep from `source`, if given, and joins as a worker.
 
     `flags` are additional arguments of `skep join`.
     """
@@ -116,7 +115,7 @@ def user_data(
     quoted = "".join(f" {shlex.quote(flag)}" for flag in flags)
     script += _JOIN.format(managers=shlex.join(managers), flags=quoted, folder=_CONFIG_DIR)
     return (
-        _HEAD.format(role=role)
+        _HEAD
         + "write_files:\n"
         + _file(f"{_CONFIG_DIR}/join-token", f"{token}\n")
         + _file(f"{_CONFIG_DIR}/join", script)

@@ -505,3 +505,15 @@ def test_unused_volume_needs_a_backup(shell: Shell) -> None:
     assert check(shell, "backups").startswith("failed: shop_scratch is not backed up: no task uses")
     assert shell.skep("volume rm --force shop_scratch") == 0, shell.err
     assert check(shell, "backups").startswith("passed")
+
+
+def test_join_tokens_that_never_expire_are_named_and_kept(shell: Shell) -> None:
+    assert check(shell, "credentials").startswith("passed")
+    for role in ("worker", "manager"):
+        assert shell.skep(f"join-token {role} --expires 0 -q") == 0, shell.err
+    token = shell.out
+    assert "never expire: manager, worker;" in check(shell, "credentials")
+    assert (shell.skep("join-token manager -q"), shell.out) == (0, token)
+    for _ in range(2):
+        assert shell.skep(read_items(shell)["credentials"]["command"].removeprefix("skep ")) == 0
+    assert check(shell, "credentials").startswith("passed")

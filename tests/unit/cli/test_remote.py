@@ -201,10 +201,12 @@ def test_cloud_init_script_joins_the_cluster(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     url = "https://example.org/skep.deb#sha256=" + "0" * 64
-    assert shell.skep(f"join-token manager --format cloud-init --package {url}") == 0, shell.err
+    assert shell.skep("join-token manager --format cloud-init") == 2
+    assert (shell.out, "skep node promote" in shell.err) == ("", True)
+    assert shell.skep(f"join-token worker --format cloud-init --package {url}") == 0, shell.err
     assert shell.out.startswith("#cloud-config\n")
     files = {entry["path"]: entry["content"] for entry in yaml.safe_load(shell.out)["write_files"]}
-    assert files["/etc/skep/join-token"] == f"{TOKEN[:-1]}m\n"
+    assert files["/etc/skep/join-token"] == f"{TOKEN[:-1]}w\n"
     script = files["/etc/skep/join"]
     assert "https://example.org/skep.deb\n" in script
 

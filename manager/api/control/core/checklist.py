@@ -14,6 +14,7 @@ from skep.domain.base import SECOND_NS, lookup
 from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
 from skep.domain.public_ports import PublicPorts, iter_daemon_ports
+from skep.domain.rows.authority import Authority
 from skep.domain.rows.backups import Backup, BackupSeries, UncoveredData
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
@@ -301,6 +302,11 @@ def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
             yield _failed(problem, row.command, row.name if row.kind == "node" else "")
     if not any(row.kind == "ca" for row in certificates):
         yield _unknown("the cluster's root certificate cannot be read", "skep ca")
+    for authority in evidence.view.all(Authority):
+        keys = {"manager": authority.manager_join, "worker": authority.worker_join}
+        if roles := [role for role, key in keys.items() if not key.lifetime_s]:
+            problem = f"join tokens that never expire: {', '.join(roles)}; the default is 24 hours"
+            yield _failed(problem, f"skep join-token {roles[0]} --expires 24h")
     yield _passed("no certificate is about to expire")
 
 

@@ -152,15 +152,17 @@ def test_expired_join_token_is_replaced_on_request() -> None:
                 await manager.call(Role.ADMIN, "admin", "GetJoinToken", request),
             )
 
-        assert (await token()).expires_at_ns is None
+        expires_at_ns = (await token()).expires_at_ns
+        assert expires_at_ns is not None
+        assert expires_at_ns <= manager.clock.wall() + DAY_S * SECOND_NS
         with pytest.raises(Rejected, match="at least 60 seconds"):
             await token(rotate=True, lifetime_s=59)
         with pytest.raises(Rejected, match="only when rotating the token"):
-            await token(lifetime_s=DAY_S)
+            await token(lifetime_s=2 * DAY_S)
         first = await token(rotate=True, lifetime_s=DAY_S)
         assert first.expires_at_ns is not None
         assert await token() == first
-        manager.clock.behind_ns = -DAY_S * SECOND_NS
+        manager.clock.behind_ns = (60 - DAY_S) * SECOND_NS
         second = await token()
         assert second.token != first.token
         assert second.expires_at_ns is not None
