@@ -99,10 +99,10 @@ INTERNAL: Mapping[str, str] = {
     ),
     "RetainedCopy": "remaining_ns",
     "StoragePool": "serial applied round new",
-    "Backup": "copy_id image_snapshot_ids home_volume_id",
+    "Backup": "copy_id image_snapshot_ids home_volume_id former_schedule",
     "BackupSeries": (
         "abandoned service_stack is_copy_succeeded applied_policy due_at_ns error_restriction "
-        "garbage is_cleaning"
+        "garbage is_cleaning approved_keep"
     ),
     # Operations.
     "Operation": "priority claims restriction",

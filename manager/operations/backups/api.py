@@ -35,6 +35,7 @@ from skep.domain.rows.backups import (
     BackupDestination,
     BackupRun,
     BackupSeries,
+    BackupTrigger,
     UncoveredData,
 )
 from skep.domain.rows.nodes import Node
@@ -65,12 +66,13 @@ from skep.manager.operations.backups.core.destinations import (
     to_view,
     why_unavailable,
 )
+from skep.manager.operations.backups.core.retention import is_admin_request
 from skep.manager.operations.backups.core.series import sync_cluster, sync_volume
 from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, get_settings
 from skep.manager.operations.backups.core.sources import check_copy
 from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.services.revisions import stack_name
-from skep.manager.workloads.authorization.core.ownership import Owners
+from skep.manager.workloads.authorization.core.ownership import Owners, denied
 from skep.manager.workloads.authorization.core.permissions import (
     limited_user,
 )
@@ -204,9 +206,15 @@ def remove_backup(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     """Remove a backup from the catalog. Its data is deleted in the background.
 
     Raises:
-        CallError: The backup does not exist or is being restored, or backups are paused.
+        CallError: The backup does not exist or is being restored, backups are paused, or only
+            admins may delete it.
     """
     backup = find(tx, Backup, request.ref)
+    if backup.trigger is not BackupTrigger.DEPLOYER and not is_admin_request(tx):
+        raise denied(
+            f"only admins may delete backup {backup.id}; deployers may delete only the backups "
+            "that a deployer requested with 'skep backup run'"
+        )
     _check_not_paused(tx)
     if backup.id in catalog.list_in_use(tx):
         raise failed_precondition(

@@ -275,7 +275,8 @@ class _BackupAttempt:
             backup = replace(captured, size_bytes=size_bytes, dumps=tuple(dumps))
 
             def record(step: Step[BackupRun]) -> None:
-                runs.record_backup(step.tx, restrictions.apply(step.tx, backup, self._restrictions))
+                row = replace(backup, trigger=runs.find_trigger(step))
+                runs.record_backup(step.tx, restrictions.apply(step.tx, row, self._restrictions))
                 step.update(backup_id=backup.id)
 
             await self._job.commit(record)

@@ -8,7 +8,7 @@ from skep.domain.base import NodeId, Pairs, Struct, redacted_repr
 from skep.domain.principal import DataRestriction
 from skep.domain.project import display_volume
 from skep.domain.rows.objects import Object
-from skep.domain.spec.backups import BackupPolicy
+from skep.domain.spec.backups import BackupPolicy, Retention
 from skep.domain.tasktext import Text
 
 SETTINGS_ID = "backups"
@@ -107,6 +107,14 @@ class BackupKind(enum.Enum):
     CLUSTER = "cluster"
     MIXED = "mixed"
     """Dumps that stand for parts of a volume, and all of its other files."""
+
+
+class BackupTrigger(enum.Enum):
+    """What started a backup. Deployers can delete only the backups that a deployer requested."""
+
+    SCHEDULE = "schedule"
+    ADMIN = "admin"
+    DEPLOYER = "deployer"
 
 
 class SavedDump(Struct, frozen=True, kw_only=True):
@@ -258,6 +266,8 @@ class BackupSeries(Object, frozen=True, kw_only=True):
     """When a verification last restored one of the backups, or 0 if the latest one failed."""
     project_path: str = ""
     """The path in the project directory, if the volume holds a relative mount."""
+    approved_keep: Retention | None = None
+    """A shorter retention that an admin has set, until a run puts it into effect."""
 
     @property
     def display_name(self) -> str:
@@ -312,6 +322,9 @@ class Backup(Object, frozen=True, kw_only=True):
     """
     unavailable_reason: str = ""
     """Why the node that stores the backup cannot serve it. Set only in API responses."""
+    trigger: BackupTrigger = BackupTrigger.SCHEDULE
+    former_schedule: BackupPolicy | None = None
+    """The schedule and time zone under which it was taken, if they have changed since."""
 
     @property
     def snapshot_ids(self) -> tuple[str, ...]:

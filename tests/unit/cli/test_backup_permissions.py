@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.users import AuditEntry
+from skep.domain.spec.backups import Retention
 from skep.errors import Code
 from skep.manager.operations.backups.core.coverage import find_tasks
 from skep.manager.operations.backups.core.series import match_copies
@@ -77,3 +79,23 @@ def test_audit_log_names_the_restored_volume(shell: Shell) -> None:
     succeed(shell, "backup restore shop_data -d --to shop_copy")
     entries = shell.cluster.all(AuditEntry)
     assert {row.subject for row in entries if "RestoreBackup" in row.call} == {"shop_data"}
+
+
+def test_plan_says_that_a_shorter_retention_needs_an_admin(shell: Shell, nodes: Nodes) -> None:
+    cluster = shell.cluster
+    longer, shorter = (
+        shell.file(FILES.replace("stop: true", f"keep: {count}") % "{}", f"{count}.yml")
+        for count in (5, 1)
+    )
+    succeed(shell, f"stack deploy files -c {longer}")
+    shell.skep("backup run files_data")
+    cluster.act_as("anna")
+    for command in (f"-p files -f {shorter} plan", f"stack deploy files -c {shorter}"):
+        shell.skep(command)
+        assert "stays at last=5 until an admin deploys" in shell.out + shell.err, command
+    cluster.act_as("olga")
+    for command in (f"-p files -f {shorter} plan", f"-p files -f {shorter} up -d"):
+        shell.skep(command)
+        assert "changes from last=5 to last=1" in shell.out + shell.err, command
+    [series] = (row for row in cluster.all(BackupSeries) if row.volume == "files_data")
+    assert series.approved_keep == Retention(last=1)

@@ -484,7 +484,12 @@ def _has_router(tx: Transaction) -> bool:
 
 
 def check_backups(
-    tx: Transaction, stack: str, specs: Mapping[str, ServiceSpec], *, is_preview: bool = False
+    tx: Transaction,
+    stack: str,
+    specs: Mapping[str, ServiceSpec],
+    *,
+    is_preview: bool = False,
+    is_deploy: bool = False,
 ) -> tuple[str, ...]:
     """Return warnings about the backups of these specs. Raise CallError if they cannot work."""
     if not tx.count(BackupSettings) and all(spec.backup is None for spec in specs.values()):
@@ -492,7 +497,7 @@ def check_backups(
     # A cluster without backups never loads their code.
     from skep.manager.operations.backups.core.admission import check_services
 
-    return check_services(tx, stack, specs, is_preview=is_preview)
+    return check_services(tx, stack, specs, is_preview=is_preview, is_deploy=is_deploy)
 
 
 def _check_count(spec: ServiceSpec, *, unchanged: int) -> None:

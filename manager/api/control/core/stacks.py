@@ -196,7 +196,8 @@ class _Deploy:
         check_published(tx, published, self._pruned, has_files=not request.rollback, is_deploy=True)
         removal.check_finished(self._old)
         check_members(tx, name, self._written, removed=self._removed, is_rollback=request.rollback)
-        return check_backups(tx, name, self._written, is_preview=bool(request.preview))
+        is_preview, is_deploy = bool(request.preview), not (request.rollback or request.run)
+        return check_backups(tx, name, self._written, is_preview=is_preview, is_deploy=is_deploy)
 
     def review_ports(self) -> PortReview:
         """Return the public ports of the stack. Call this before anything is written."""

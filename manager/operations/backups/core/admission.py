@@ -6,7 +6,7 @@ release or a rollback, so existing settings produce a warning instead.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -15,20 +15,28 @@ from skep.domain.checks.backups import check_policy
 from skep.domain.messages.backup_policy import BackupPolicyView
 from skep.domain.messages.backups import why_cannot_back_up
 from skep.domain.messages.peers import peer_port
+from skep.domain.rows.backups import BackupSeries
 from skep.domain.rows.nodes import Node, NodeRole
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
-from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION, BackupPolicy, BackupSpec
+from skep.domain.spec.backups import (
+    DEFAULT_SCHEDULE,
+    NODES_DESTINATION,
+    BackupPolicy,
+    BackupSpec,
+    Retention,
+)
 from skep.domain.spec.schedules import next_run_ns
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, named_targets, normalize_path, storage_of
 from skep.errors import CallError
+from skep.explain.backup_status import format_retention
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.operations.backups.core import dumps
-from skep.manager.operations.backups.core.coverage import resolve_policy
+from skep.manager.operations.backups.core import dumps, retention
+from skep.manager.operations.backups.core.coverage import find_mounts, resolve_policy, select_spec
 from skep.manager.operations.backups.core.destinations import get_destination
 from skep.manager.operations.backups.core.settings import (
     ensure_recovery_key,
@@ -37,6 +45,7 @@ from skep.manager.operations.backups.core.settings import (
 )
 from skep.manager.orchestration.services.revisions import stack_name
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.resources.core.volume_users import VolumeMatcher
 
 # The leader reads back every backup and stores a row for it, so deployers have limits.
 DEPLOYER_RUNS_PER_HOUR = 4
@@ -51,9 +60,16 @@ WARNINGS_LIMIT = 100
 
 
 def check_services(
-    tx: Transaction, stack: str, specs: Mapping[str, ServiceSpec], *, is_preview: bool
+    tx: Transaction,
+    stack: str,
+    specs: Mapping[str, ServiceSpec],
+    *,
+    is_preview: bool,
+    is_deploy: bool = False,
 ) -> tuple[str, ...]:
     """Validate the specs of one request, keyed by their field paths, and return warnings.
+
+    An admin's request approves the retention that it changes or, with `is_deploy`, that it repeats.
 
     Raises:
         CallError: A service has new backup settings that cannot work.
@@ -62,7 +78,7 @@ def check_services(
     if is_preview or (row is not None and row.expires_at_ns is not None):
         schedules = (spec.backup.policy.schedule for spec in specs.values() if spec.backup)
         return ("previews are not backed up; x-backup schedules are ignored",) * any(schedules)
-    warnings: list[str] = []
+    warnings = _review_retention(tx, stack, specs.values(), is_deploy=is_deploy)
     for field, spec in specs.items():
         if spec.backup is not None and _is_new(tx, row, spec):
             with rejections.attempt(tx):
@@ -72,6 +88,44 @@ def check_services(
         warnings += _list_bind_warnings(tx, spec)
         warnings += list_warnings(tx, stack, spec)
     return tuple(dict.fromkeys((*_list_dump_warnings(tx, specs.values()), *warnings)))
+
+
+def _review_retention(
+    tx: Transaction, stack: str, specs: Iterable[ServiceSpec], *, is_deploy: bool
+) -> list[str]:
+    """Return a warning for each shorter retention, and approve it if the caller is an admin."""
+    warnings, by_name = [], {spec.name: spec for spec in specs}
+    for series in tx.all(BackupSeries):
+        volume = tx.named(Volume, series.volume) if series.service_stack == stack else None
+        if volume is None or (found := _find_keep(tx, series, volume, by_name)) is None:
+            continue
+        (spec, keep), minimum = found, retention.get_minimum(series)
+        if (merged := retention.merge(keep, minimum)) == keep:
+            continue
+        service, old, new = tx.named(Service, spec.name), *map(format_retention, (minimum, keep))
+        is_set = is_deploy or service is None or service.spec.backup != spec.backup
+        if is_set and retention.is_admin_request(tx):
+            tx.update(replace(series, approved_keep=keep))
+            effect = f"changes from {old} to {new}; the next backup deletes the others"
+        else:
+            effect = f"stays at {format_retention(merged)} until an admin deploys the shorter {new}"
+        warnings.append(f"{spec.name}: the backup retention of {series.display_name} {effect}")
+    return warnings
+
+
+def _find_keep(
+    view: View, series: BackupSeries, volume: Volume, specs: Mapping[str, ServiceSpec]
+) -> tuple[ServiceSpec, Retention] | None:
+    """Return the spec that sets the retention of a series, even after a rename, and its value."""
+    matcher = VolumeMatcher(volume.name)
+    for spec in sorted(specs.values(), key=lambda spec: spec.name != series.service):
+        mounts = find_mounts(spec, volume, matcher)
+        backup = select_spec(spec, mounts) or BackupSpec()
+        is_source = spec.name == series.service or backup.policy.keep is not None
+        if mounts and is_source and not backup.is_disabled:
+            policy = resolve_policy(backup.policy, get_settings(view).policy)
+            return spec, policy.keep or Retention()
+    return None
 
 
 def find_cluster_problem(view: View, policy: BackupPolicy, stack: str | None) -> str:
@@ -258,6 +312,11 @@ def set_policy(tx: Transaction, changes: BackupPolicy, entropy: bytes) -> Backup
     policy = resolve_policy(changes, current)
     if problem := find_cluster_problem(tx, policy, None):
         raise failed_precondition(problem)
+    inherited = resolve_policy(current, None).keep
+    for series in tx.all(BackupSeries) if policy.keep != inherited else ():
+        # A series with other counts has its own, or has lost them in a deployer's change.
+        if retention.get_minimum(series) == inherited:
+            tx.update(replace(series, approved_keep=policy.keep))
     save_settings(tx, replace(ensure_recovery_key(tx, entropy), policy=policy))
     return describe_policy(tx)
 

@@ -7,8 +7,6 @@ snapshot is deleted too, it is listed in `BackupSeries.garbage`.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from datetime import datetime
-from zoneinfo import ZoneInfo
 
 from skep.domain.base import SECOND_NS, NodeId, replace
 from skep.domain.rows.backups import (
@@ -23,12 +21,12 @@ from skep.domain.rows.backups import (
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.operations import Operation
 from skep.domain.rows.restores import Restore
-from skep.domain.spec.backups import Retention
 from skep.domain.tasktext import join_text
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core.destinations import why_unavailable
 from skep.manager.operations.backups.core.queue import is_running
+from skep.manager.operations.backups.core.retention import select_protected, select_retained
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.core.step import list_states
 from skep.manager.orchestration.volumes.copies import diverged_reason
@@ -117,7 +115,8 @@ def expire(tx: Transaction, series_id: str) -> None:
         saved = [row.id for row in good if row.created_at_ns < cluster.taken_at_ns]
         retained.update(saved[-1:] if series_id != CLUSTER_SERIES else ())
     expired = [row for row in backups if row.id not in retained and not _is_pinned(row)]
-    for backup in expired[:REMOVALS_LIMIT]:
+    protected = select_protected(good, policy) if expired else set()
+    for backup in [row for row in expired if row.id not in protected][:REMOVALS_LIMIT]:
         remove(tx, backup)
 
 
@@ -251,29 +250,6 @@ def find_baselines(backups: Iterable[Backup]) -> dict[BackupPart, Backup]:
         if len({row.id for row in baselines.values()}) < BASELINES_LIMIT:
             baselines = dict.fromkeys(backup.part_sizes, backup) | baselines
     return baselines
-
-
-def select_retained(backups: Iterable[Backup], keep: Retention, timezone: str) -> set[str]:
-    """Return the IDs of the backups that `keep` selects, always including the latest one."""
-    latest_first = sorted(backups, key=lambda backup: backup.taken_at_ns, reverse=True)
-    retained = {backup.id for backup in latest_first[: max(keep.last, 1)]}
-    zone = ZoneInfo(timezone)
-    rules = (
-        (keep.hourly, "%F %H %z"),
-        (keep.daily, "%F"),
-        (keep.weekly, "%G %V"),
-        (keep.monthly, "%Y %m"),
-        (keep.yearly, "%Y"),
-    )
-    for count, period_format in rules:
-        periods: dict[str, str] = {}
-        for backup in latest_first:
-            if len(periods) >= count:
-                break
-            taken_at = datetime.fromtimestamp(backup.taken_at_ns // SECOND_NS, zone)
-            periods.setdefault(taken_at.strftime(period_format), backup.id)
-        retained.update(periods.values())
-    return retained
 
 
 def list_health(view: View, now_ns: int) -> list[BackupHealth]:

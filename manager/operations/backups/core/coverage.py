@@ -199,7 +199,7 @@ class Coverage:
             mounts = find_mounts(spec, volume, matcher)
             if mounts and not self._is_preview(stack):
                 is_writer = not all(mount.is_read_only for mount in mounts)
-                uses.append(_Use(service, stack, is_writer, _select_spec(spec, mounts)))
+                uses.append(_Use(service, stack, is_writer, select_spec(spec, mounts)))
         return sorted(
             uses,
             key=lambda use: (
@@ -301,7 +301,8 @@ def _rank(use: _Use) -> tuple[bool, ...]:
     return is_bystander, spec.is_disabled, not spec.dump, not spec.stop, use.spec is None
 
 
-def _select_spec(service: ServiceSpec, mounts: Sequence[Mount]) -> BackupSpec | None:
+def select_spec(service: ServiceSpec, mounts: Sequence[Mount]) -> BackupSpec | None:
+    """Return a service's `x-backup`, if it applies to the volume that has these mounts."""
     spec = service.backup
     if spec is None or spec.is_disabled:
         return spec

@@ -17,6 +17,7 @@ from skep.domain.rows.backups import (
     BackupPart,
     BackupRun,
     BackupSeries,
+    BackupTrigger,
     RepositoryLocation,
 )
 from skep.domain.rows.objects import Volume
@@ -25,10 +26,11 @@ from skep.domain.spec.backups import NODES_DESTINATION
 from skep.domain.tasktext import Text
 from skep.explain.text import data_size
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.authors import principal_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.volume_names import display_volumes
-from skep.manager.operations.backups.core import catalog, dumps, queue
+from skep.manager.operations.backups.core import catalog, dumps, queue, retention
 from skep.manager.operations.backups.core.coverage import list_users
 from skep.manager.operations.backups.core.destinations import choose_store, get_destination
 from skep.manager.operations.backups.core.series import find_copy
@@ -106,7 +108,7 @@ def apply_retention(tx: Transaction, series_id: str) -> None:
     """Put a series' policy into effect, so that a shorter retention frees a full destination."""
     series = catalog.get_series(tx, series_id)
     if series.policy is not None:
-        tx.update(replace(series, applied_policy=series.policy))
+        retention.apply_policy(tx, series, catalog.list_backups(tx, series_id))
         catalog.expire(tx, series_id)
 
 
@@ -166,6 +168,16 @@ def _check_catalog_size(view: View, series: BackupSeries) -> None:
             f"the stack has reached the limit of {BACKUPS_PER_STACK} backups; reduce 'keep', or "
             "delete backups with 'skep backup rm'"
         )
+
+
+def find_trigger(step: Step[BackupRun]) -> BackupTrigger:
+    """Return what started a run. A deployer's request may take the place of a scheduled run."""
+    if not step.state.requested_at_ns:
+        return BackupTrigger.SCHEDULE
+    if principal_of(step.operation.author).is_admin:
+        return BackupTrigger.ADMIN
+    is_pending = catalog.get_series(step.tx, step.state.series_id).due_at_ns
+    return BackupTrigger.SCHEDULE if is_pending else BackupTrigger.DEPLOYER
 
 
 def record_backup(tx: Transaction, backup: Backup) -> None:

@@ -21,7 +21,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.operations.backups import api
 from skep.manager.operations.backups.core import catalog, queue, runs
-from skep.manager.operations.backups.core.catalog import select_retained
+from skep.manager.operations.backups.core.retention import select_retained
 from skep.manager.operations.core import claims
 from skep.manager.operations.moves import driver as moves
 from skep.manager.workloads.authorization.core.ownership import stack_deployer
@@ -224,6 +224,8 @@ async def test_shorter_retention_frees_space_although_backups_fail(leader: Leade
     latest = leader.backups[-1]
     leader.backend.failing = {"prepare"}
     await leader.put(*database(BackupSpec(policy=replace(MANUAL, keep=Retention()))))
+    [series] = leader.view.all(BackupSeries)
+    await leader.put(replace(series, approved_keep=Retention()))
     assert len(leader.backups) == 2
     await leader.back_up()
     assert list(leader.snapshots) == [latest.snapshot_id]
