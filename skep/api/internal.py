@@ -40,7 +40,8 @@ INTERNAL: Mapping[str, str] = {
     "NewerState": "position",
     "NodeOutage": "stale_task_ids",
     "Network": "vni is_renumbering",
-    "User": "serials",
+    "User": "serials author",
+    "NotificationChannel": "author",
     "Incident": "stage",
     # Services and tasks.
     "ServiceSpec": "written_defaults",

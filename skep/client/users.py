@@ -121,7 +121,7 @@ class Users(ResourceClient):
             public_key: The user's new P-256 public key, in PEM format.
 
         Returns:
-            The new certificate.
+            The new certificate. Its `notes` are the same as those of `remove`.
 
         Raises:
             NotFound: The user does not exist.
@@ -153,11 +153,13 @@ class Users(ResourceClient):
     async def remove(self, name: str) -> RemoveResponse:
         """Remove a user, which immediately rejects new calls and closes open streams.
 
+        For an admin, both join tokens are replaced.
+
         Args:
             name: Name of the user.
 
         Returns:
-            The ID and name of the removed user.
+            The removed user. Its `notes` list what the user set up that remains in effect.
 
         Raises:
             NotFound: The user does not exist.

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
 
 from skep.client import ClientError, Cluster, PermissionDenied
-from skep.client.borrowers import describe_borrowers, list_borrowers
 from skep.domain.base import replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import BadValue, size_bytes, size_text
@@ -122,10 +120,12 @@ def _split(params: Params, name: str) -> tuple[str, ...]:
 
 async def rotate(cluster: Cluster, params: Params) -> Plan:
     """Plan to replace a user's credentials."""
-    name = (await _find_user(cluster, params)).id
+    user = await _find_user(cluster, params)
+    name = user.id
     return Plan(
         effects=(
             f"all certificates of {name} will be revoked, which ends their sessions",
+            *_list_token_effects(user),
             _SHOWN_ONCE,
         ),
         command=f"skep user rotate {name}",
@@ -138,7 +138,8 @@ async def _issue(cluster: Cluster, sign: Callable[[bytes], Awaitable[UserCertifi
     """Have a new key signed, and return the credentials. The key is not stored anywhere."""
     # Nothing may fail after the certificate is issued, or the key would be lost.
     managers, key = (await cluster.info()).managers, certificates.new_key()
-    issued = (await sign(certificates.public_key(key))).to_issued_identity()
+    response = await sign(certificates.public_key(key))
+    issued = response.to_issued_identity()
     name = issued.identity.name
     filename = name + credentials_file.SUFFIX
     link, note = await _create_link(cluster, issued, key)
@@ -147,6 +148,7 @@ async def _issue(cluster: Cluster, sign: Callable[[bytes], Awaitable[UserCertifi
             note,
             f"the file contains the credentials of {name}; transfer it securely, then run on "
             f"their machine: skep context import {filename}",
+            *response.notes,
         ),
         link=link,
         text=json_file(credentials_file.from_issued(managers, issued, key)).decode(),
@@ -217,25 +219,26 @@ def _parse_limit(params: Params, name: str) -> int | None:
 
 async def remove(cluster: Cluster, params: Params) -> Plan:
     """Plan the removal of a user."""
-    name = (await _find_user(cluster, params)).id
+    user = await _find_user(cluster, params)
+    name = user.id
 
     async def apply() -> Result:
-        await cluster.users.remove(name)
-        # Admins who have removed themselves can no longer list anything.
-        with contextlib.suppress(ClientError):
-            if names := await list_borrowers(cluster, [name]):
-                return Result(notes=(f"warning: {describe_borrowers(names)}",))
-        return Result()
+        return Result(notes=(await cluster.users.remove(name)).notes)
 
     return Plan(
         effects=(
             f"{name} will lose access immediately, which ends their sessions",
+            *_list_token_effects(user),
             "their services will keep running",
         ),
         command=f"skep user rm {name}",
         is_dangerous=True,
         apply=apply,
     )
+
+
+def _list_token_effects(user: User) -> list[str]:
+    return ["both join tokens will be replaced"] if user.role is UserRole.ADMIN else []
 
 
 async def _find_user(cluster: Cluster, params: Params) -> User:

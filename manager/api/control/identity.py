@@ -39,6 +39,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.identity import authority as authorities
 from skep.identity import certificates
 from skep.identity.certificates import Lifetime
+from skep.manager.api.control.core.notices import announce
 from skep.manager.api.control.managers import CHANGE_DEADLINE_S, change_members
 from skep.manager.cluster.leader.client import LeaderClient, catch_up
 from skep.manager.database.raft.core.members import Member
@@ -50,6 +51,7 @@ from skep.manager.database.store.store import NotLeading, Store
 from skep.manager.orchestration.dispatcher.core.machines import check_is_node
 from skep.manager.orchestration.dispatcher.core.nodes import remove_manager_role
 from skep.manager.orchestration.identity.core import joining, rotation
+from skep.manager.orchestration.identity.core.authentication import check_not_revoked
 from skep.manager.orchestration.mesh import list_manager_addresses, read_mesh_mtu
 from skep.manager.workloads.authorization.core.audit import RecordCall, subject_of
 from skep.manager.workloads.nodes.core.nodes import (
@@ -119,6 +121,7 @@ class IdentityService:
             try:
                 request = codec.decode(kind, data)
                 await catch_up(self.store)
+                check_not_revoked(self.store.tables, caller)
                 response = await handler(request, caller)
                 if name not in _UNAUDITED:
                     self.note(method, subject_of(request), "")
@@ -143,6 +146,10 @@ class IdentityService:
         is_manager = caller.identity.role is Role.JOIN_MANAGER
 
         def write(tx: Transaction) -> None:
+            check_not_revoked(tx, caller)
+            if tx.get(Node, node_id) is None:
+                title = f"{'Manager' if is_manager else 'Worker'} {request.name} has joined"
+                announce(tx, node_id, title, f"Address: {request.address}. Details: skep node ls")
             joining.join(tx, request, issued, key)
             if is_manager:
                 joining.set_desired_role(tx, node_id, NodeRole.MANAGER)
@@ -311,6 +318,7 @@ class IdentityService:
             await self._change_authority(
                 lambda authority: authorities.with_new_join_key(authority, role, lifetime, ids)
             )
+        check_not_revoked(self.store.tables, caller)
         authority = self._authority()
         key = authority.join_key(role)
         token = JoinToken(root=certificates.digest(authority.certificate), secret=key.secret)
@@ -329,7 +337,11 @@ class IdentityService:
             await self.check_promotion(node)
 
         def write(tx: Transaction) -> Node:
+            check_not_revoked(tx, caller)
             changed = joining.set_desired_role(tx, node.id, request.role)
+            if request.role is NodeRole.MANAGER and node.desired_role is not NodeRole.MANAGER:
+                author = f"By {caller.identity.role.value} {caller.identity.name}."
+                announce(tx, node.id, f"Node {node.name} was promoted to manager", author)
             if request.role is NodeRole.WORKER:
                 joining.revoke(tx, node.id, (Role.MANAGER,), "it is no longer a manager")
                 # The node's next step, such as leaving the cluster, may follow immediately.

@@ -53,6 +53,7 @@ from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.core.volume_names import display_volumes
 from skep.manager.database.store.store import NotLeading, Store
+from skep.manager.orchestration.identity.core.authentication import check_not_revoked
 from skep.manager.orchestration.identity.meter import UserMeter
 from skep.manager.orchestration.identity.responses import RESPONSES, Shape
 from skep.manager.workloads.authorization.core import audit, permissions, writes
@@ -227,8 +228,8 @@ class Control:
         return error if message == error.message else CallError(error.code, message, error.details)
 
     def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
-        hints = _hints(change)
-        sources = {"new_id": self._env.ids.new_id, "new_key": self._new_unlock_key}
+        hints, ids = _hints(change), self._env.ids
+        sources = {"new_id": ids.new_id, "new_key": self._new_unlock_key, "ids": ids}
         generators = {name: source for name, source in sources.items() if name in hints}
         is_probed = digests.has_specs(hints["request"]) or "survey" in hints
 
@@ -350,6 +351,7 @@ class Control:
 
         For limited users, changes that add a spec are subject to the caller's time limit.
         """
+        check_not_revoked(tx, caller)
         tx.caller = caller
         user = permissions.limited_user(tx, caller)
         if user is None:
@@ -419,6 +421,7 @@ class Control:
             if not getattr(request, "allow_stale", False):
                 await catch_up(self._store)
             if method in AUDITED_READS:
+                check_not_revoked(self._store.tables, current_caller.get())
                 self._note(method, "", "")
             await self._meter.wait()
             try:

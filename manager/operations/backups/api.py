@@ -47,7 +47,7 @@ from skep.explain.text import printable
 from skep.manager.cluster.context import ApiContext
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.rpc.pauses import with_pauses
-from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.authors import author_of, identify_caller
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.core import catalog, queue, runs
@@ -280,7 +280,7 @@ async def set_backup_destination(
             raise CallError(Code.ABORTED, f"destination {row.id} was changed concurrently; retry")
         row = replace(row, warnings=warnings)
         if tx.get(BackupDestination, row.id) is None:
-            tx.create(row)
+            tx.create(replace(row, author=identify_caller(tx)))
         else:
             tx.update(row)
         return to_view(row)

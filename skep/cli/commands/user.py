@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import sys
 import time
 from collections.abc import Iterable
@@ -28,8 +27,6 @@ from skep.cli.terminal import output
 from skep.cli.views import table
 from skep.cli.views.table import show
 from skep.client import Cluster
-from skep.client.borrowers import describe_borrowers, list_borrowers
-from skep.client.errors import PermissionDenied
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
@@ -76,6 +73,8 @@ def rotate(options: UserRotateOptions) -> None:
         if is_same_user:
             path.unlink()
         _write((await cluster.info()).managers, path, response.to_issued_identity(), key)
+        for line in response.notes:
+            output.note(line)
 
     session.run(options, script)
 
@@ -158,11 +157,10 @@ async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
 async def rm(cluster: Cluster, options: UserRemoveOptions) -> None:
     """Remove users."""
     for name in options.names:
-        print((await cluster.users.remove(name)).name, flush=True)
-    # Admins who have removed themselves can no longer list anything.
-    with contextlib.suppress(PermissionDenied):
-        if names := await list_borrowers(cluster, options.names):
-            output.note(describe_borrowers(names))
+        response = await cluster.users.remove(name)
+        print(response.name, flush=True)
+        for line in response.notes:
+            output.note(line)
 
 
 def _output_path(options: UserCreateOptions | UserRotateOptions) -> Path:

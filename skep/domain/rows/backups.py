@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import NodeId, Pairs, Struct, redacted_repr
-from skep.domain.principal import DataRestriction
+from skep.domain.principal import DataRestriction, Principal
 from skep.domain.project import display_volume
 from skep.domain.rows.objects import Object
 from skep.domain.spec.backups import BackupPolicy, Retention
@@ -97,6 +97,8 @@ class BackupDestination(Object, frozen=True, kw_only=True):
     """For `NODES_DESTINATION`, the space on each node, or 0 for a quarter of its disk."""
     stack_limit_bytes: int = 0
     """The part of that space that one stack may use, or 0 for half."""
+    author: Principal | None = None
+    """Who chose the endpoint's URL. Absent if unknown."""
 
 
 class BackupKind(enum.Enum):

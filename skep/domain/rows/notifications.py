@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import Struct, redacted_repr
+from skep.domain.principal import Principal
 from skep.domain.rows.objects import Object
 
 HEARTBEAT = "heartbeat"
@@ -20,6 +21,8 @@ class NotificationChannel(Object, frozen=True, kw_only=True):
     """The time of the last successful delivery."""
     error: str = ""
     """Why the last delivery failed, or "" if it succeeded."""
+    author: Principal | None = None
+    """Who added the channel. Absent if unknown."""
 
     def __repr__(self) -> str:
         """Return the representation with the URL redacted."""

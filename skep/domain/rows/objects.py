@@ -965,6 +965,8 @@ class Registry(Object, frozen=True, kw_only=True):
     username: str
     password: str
     owner: str = ""
+    author: Principal | None = None
+    """Who stored the credentials. Absent if unknown."""
 
     def __repr__(self) -> str:
         """Return the representation with the password redacted, so that it is safe to log."""

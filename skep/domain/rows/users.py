@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from skep.domain import node_limits
 from skep.domain.base import ClusterId, Struct
 from skep.domain.identity import Identity, IssuedIdentity, Role
+from skep.domain.principal import Principal
 from skep.domain.rows.objects import Object
 
 # The initial user of a new cluster. Until its first rotation, any certificate with this name is
@@ -103,6 +104,8 @@ class User(Object, frozen=True, kw_only=True):
     """The TCP and UDP ports that a deployer may publish unless they are reserved, such as
     "80,443,1024-65535". Empty allows none.
     """
+    author: Principal | None = None
+    """Who created or last rotated the user, and therefore had their key. Absent if unknown."""
 
     def can_push(self, image: str) -> bool:
         """Return whether the user's image patterns allow this name. The stack is not checked."""
@@ -189,6 +192,8 @@ class UserCertificate(Struct, frozen=True, kw_only=True):
     starts_at_ns: int
     certificate: bytes
     roots: bytes
+    notes: tuple[str, ...] = ()
+    """After a rotation, what else was revoked and what an admin should review, as lines of text."""
 
     def to_issued_identity(self) -> IssuedIdentity:
         """Convert the certificate to an `IssuedIdentity`, for storage in an identity directory."""

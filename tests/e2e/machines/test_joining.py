@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import tempfile
 import time
 from pathlib import Path
 
@@ -37,6 +38,12 @@ def check_invalid_tokens_are_rejected(manager: DirectoryMachine, machine: Direct
         result = machine.run("join", *flags, text, manager.address)
         assert result.returncode != 0
         assert problem in result.stderr
+    saved = manager.skep("join-token", "manager", "-q").strip()
+    with tempfile.TemporaryDirectory() as directory:
+        manager.skep("user", "create", "olga", "--role", "admin", "--file", f"{directory}/olga")
+    manager.skep("user", "rm", "olga")
+    result = machine.run("join", *flags, saved, manager.address)
+    assert "no longer accepts this token" in result.stderr
     for port in (7411, 7412):
         result = machine.run("join", *flags, old, f"{manager.address}:{port}")
         assert "managers usually listen on port 7410" in result.stderr

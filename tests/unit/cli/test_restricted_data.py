@@ -163,7 +163,7 @@ def test_removing_a_user_names_their_services_that_use_other_stacks(
     deploy(shell, READER % "bank_data", "files2")
     shell.cluster.act_as("olga")
     succeed(shell, "user rm bert")
-    assert ("other stacks' objects: files2_reader;" in shell.err) == (author == "bert")
+    assert ("files2_reader (uses other stacks' objects)" in shell.err) == (author == "bert")
     shell.cluster.act_as("anna")
     assert "read-only" in fail(shell, "service scale files2_reader=0")
 

@@ -23,11 +23,15 @@ from skep.domain.rows.users import (
 from skep.errors import CallError, Code, Rejected
 from skep.identity import authority
 from skep.identity.certificates import key_digest, read_caller
+from skep.manager.api.control.core.notices import announce
+from skep.manager.api.control.core.revocation import revoke_access
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core.authors import author_of, identify_caller
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity.core.joining import record_certificate
 from skep.manager.workloads.authorization.core.allowed_ports import change_allowed_ports
+from skep.runtime.env import Ids
 
 # Maximum length of a certificate's common name.
 NAME_LIMIT = 64
@@ -54,12 +58,13 @@ def create_user(tx: Transaction, request: CreateUserRequest) -> UserCertificate:
     user = User(id=request.name, role=request.role, stacks=request.stacks, images=request.images)
     issued = _issue(tx, user, request.public_key)
     record_certificate(tx, issued, key_digest(request.public_key))
-    tx.create(_with_certificate(user, issued))
+    tx.create(replace(_with_certificate(user, issued), author=identify_caller(tx)))
+    _announce(tx, user, "was created")
     return _certificate(tx, user, issued)
 
 
-def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
-    """Revoke all of a user's certificates and issue a new one.
+def rotate_user(tx: Transaction, request: RotateUserRequest, ids: Ids) -> UserCertificate:
+    """Revoke all of a user's certificates and issue a new one. See also `revoke_access`.
 
     Raises:
         Rejected: The public key is invalid.
@@ -75,8 +80,9 @@ def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
         )
     issued = _issue(tx, user, request.public_key)
     record_certificate(tx, issued, key_digest(request.public_key))
-    tx.update(_with_certificate(user, issued))
-    return _certificate(tx, user, issued)
+    tx.update(replace(_with_certificate(user, issued), author=identify_caller(tx)))
+    _announce(tx, user, "has new credentials")
+    return replace(_certificate(tx, user, issued), notes=revoke_access(tx, user, ids))
 
 
 def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
@@ -95,6 +101,8 @@ def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
         if getattr(request.quota, name) < 0:
             raise Rejected(f"quota.{name}: must not be negative", field=f"quota.{name}")
     user = change_allowed_ports(user, request.ports_added, request.ports_removed)
+    if request.ports_added:
+        _announce(tx, user, f"may now publish ports {user.ports}")
     user = replace(user, quota=request.quota)
     tx.update(user)
     return user
@@ -122,8 +130,8 @@ def renew_user(tx: Transaction, request: RenewUserRequest) -> UserCertificate:
     return _certificate(tx, user, issued)
 
 
-def remove_user(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove a user and revoke their certificates.
+def remove_user(tx: Transaction, request: RemoveRequest, ids: Ids) -> RemoveResponse:
+    """Remove a user and revoke their certificates. See also `revoke_access`.
 
     Raises:
         CallError: The user does not exist or is the only admin.
@@ -138,7 +146,7 @@ def remove_user(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     certificate = identity_id(user.role.certificate_role, user.id)
     if tx.get(Certificate, certificate) is not None:
         tx.remove(Certificate, certificate)
-    return RemoveResponse(id=user.id, name=user.id)
+    return RemoveResponse(id=user.id, name=user.id, notes=revoke_access(tx, user, ids))
 
 
 def find_user(view: View, name: str) -> User:
@@ -147,6 +155,11 @@ def find_user(view: View, name: str) -> User:
     if user is None:
         raise CallError(Code.NOT_FOUND, f"user {name[:NAME_LIMIT]!r} not found")
     return user
+
+
+def _announce(tx: Transaction, user: User, event: str) -> None:
+    title = f"{user.role.value.capitalize()} {user.id} {event}"
+    announce(tx, f"user.{user.id}", title, f"By {author_of(tx)}. Details: skep user ls")
 
 
 def _check_name(name: str) -> None:

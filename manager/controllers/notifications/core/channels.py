@@ -17,6 +17,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.manager.controllers.notifications.core import outbox
 from skep.manager.controllers.notifications.core.urls import classify_url
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
+from skep.manager.database.store.core.authors import identify_caller
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.pause import is_cluster_paused
@@ -48,7 +49,7 @@ def add_channel(tx: Transaction, request: AddChannelRequest) -> NotificationChan
             raise already_exists(f"channel {channel.id!r} already has this URL")
     if len(channels) >= CHANNELS_LIMIT:
         raise failed_precondition(f"a cluster can have {CHANNELS_LIMIT} channels; remove one first")
-    channel = NotificationChannel(id=name, kind=kind, url=request.url)
+    channel = NotificationChannel(id=name, kind=kind, url=request.url, author=identify_caller(tx))
     tx.create(channel)
     return without_url(channel)
 

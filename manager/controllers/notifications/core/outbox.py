@@ -75,6 +75,13 @@ def enqueue(tx: Transaction, notification: Notification, changes: Sequence[Condi
     tx.create(replace(notification, pending=list_recipients(tx)))
 
 
+def enqueue_notice(tx: Transaction, id_: str, title: str, details: Sequence[str]) -> None:
+    """Store a message about an event that opens no incident, if any channel receives it."""
+    if list_recipients(tx) and tx.get(Notification, id_) is None:
+        event = Condition(id_, State.FAILING, title, lambda: details)
+        enqueue(tx, replace(compose(tx, id_, [event], tx.now_ns), is_notice=True), ())
+
+
 def record_attempt(
     tx: Transaction, channel: NotificationChannel, notification_id: str, error: str
 ) -> None:

@@ -118,6 +118,11 @@ def caller_principal(caller: Caller | None) -> Principal:
     return principal_of(_describe(caller))
 
 
+def identify_caller(tx: Transaction) -> Principal:
+    """Return the caller's principal, which does not apply to a later user with the same name."""
+    return identify_user(tx, caller_principal(tx.caller))
+
+
 def is_limited(caller: Caller | None) -> bool:
     """Return whether a caller has fewer permissions than an admin."""
     return caller is not None and caller.identity.role.is_limited

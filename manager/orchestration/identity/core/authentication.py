@@ -12,6 +12,7 @@ from skep.domain.identity import Caller, Role
 from skep.domain.rows.authority import Authority, Certificate, JoinKey, identity_id
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.users import User
+from skep.errors import CallError, Code
 from skep.identity.certificates import read_caller
 from skep.manager.database.raft.core.members import Members
 from skep.manager.database.store.core.authors import find_user
@@ -56,6 +57,19 @@ def authentication_error(view: View, caller: Caller, members: Members, *, is_loc
             f"{hint}"
         )
     return reason
+
+
+def check_not_revoked(view: View, caller: Caller | None) -> None:
+    """Raise CallError if a user or a join token was revoked after its call was authorized.
+
+    A call waits for earlier commits. Without this check, one that arrives just before a revocation
+    could create another admin, or read the new join tokens.
+    """
+    if caller is None or not caller.key or caller.delegation is not None:
+        return
+    is_revocable = caller.identity.role.is_user or caller.identity.role in _JOINING
+    if is_revocable and (reason := authentication_error(view, caller, Members(), is_local=True)):
+        raise CallError(Code.PERMISSION_DENIED, reason)
 
 
 def delegation_error(view: View, caller: Caller) -> str:

@@ -39,6 +39,7 @@ from skep.domain.spec.storage import FileReference, Mount, content_of
 from skep.errors import Rejected
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core import rejections
+from skep.manager.database.store.core.authors import identify_caller
 from skep.manager.database.store.core.tables import KINDS, View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services import revisions
@@ -426,12 +427,13 @@ def set_registry(tx: Transaction, request: SetRegistryRequest, new_id: NewId) ->
             name=name,
             username=request.username,
             password=request.password,
+            author=identify_caller(tx),
         )
         tx.create(row)
         return registry_view(row)
     row = replace(old, username=request.username, password=request.password)
     if row != old:
-        tx.update(row)
+        tx.update(replace(row, author=identify_caller(tx)))
     return registry_view(row)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc.aio
 import pytest
@@ -13,6 +14,7 @@ from skep.api import codec
 from skep.domain.base import encode as encode_struct
 from skep.domain.base import replace
 from skep.domain.identity import FORWARDED, Role, manager_host
+from skep.domain.messages.autolock import GetUnlockKeyRequest
 from skep.domain.messages.calls import METHOD as CALLS
 from skep.domain.messages.calls import Call, CallBatch, CallFailure, ResponseBatch
 from skep.domain.messages.control import (
@@ -22,9 +24,12 @@ from skep.domain.messages.control import (
     RemoveRequest,
     WatchRequest,
 )
+from skep.domain.messages.joining import GetJoinTokenRequest
 from skep.domain.messages.managers import BackupChunk, BackupClusterRequest
 from skep.domain.rows.authority import Revocation, identity_id
+from skep.domain.rows.nodes import NodeRole
 from skep.domain.rows.users import (
+    CreateUserRequest,
     ListAuditEntriesRequest,
     ListAuditEntriesResponse,
     RenewUserRequest,
@@ -46,6 +51,7 @@ from skep.manager.database.raft.core.codec import (
     decode,
     encode,
 )
+from skep.manager.orchestration.identity.authorizer import Authorizer
 from skep.rpc.tcp import TcpTransport
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Stream
@@ -319,5 +325,26 @@ def test_calls_forwarded_on_raft_port_use_permissions_of_original_caller(
             expired = await stage.record(identities.credentials(Role.MANAGER, "n8", lifetime_s=-5))
             with pytest.raises(CallError, match="has expired"):
                 await forward(expired, stage.admin)
+
+    asyncio.run(test())
+
+
+def test_call_that_was_authorized_just_before_a_revocation_is_denied(tmp_path: Path) -> None:
+    async def test() -> None:
+        async with running_manager(tmp_path) as stage:
+            mallory = await stage.user("mallory", UserRole.ADMIN)
+            public = certificates.public_key(certificates.new_key())
+            remove = RemoveRequest(request_id="1", ref="mallory")
+            await stage.call(stage.admin, f"{USERS_SERVICE}/RemoveUser", remove)
+            create = CreateUserRequest(
+                request_id="2", name="spare", role=UserRole.ADMIN, public_key=public
+            )
+            for method, request in (
+                (f"{USERS_SERVICE}/CreateUser", create),
+                ("skep.v1.Identity/GetJoinToken", GetJoinTokenRequest(role=NodeRole.MANAGER)),
+                ("skep.v1.Control/GetUnlockKey", GetUnlockKeyRequest()),
+            ):
+                with mock.patch.object(Authorizer, "_denial_reason", return_value=""):
+                    assert "mallory not found" in await stage.try_call(mallory, method, request)
 
     asyncio.run(test())

@@ -27,6 +27,7 @@ from skep.domain.messages.joining import (
 )
 from skep.domain.rows.authority import Authority, Revocation
 from skep.domain.rows.nodes import Node, NodeRole
+from skep.domain.rows.notifications import Notification, NotificationChannel
 from skep.domain.rows.objects import Cluster, Task, Volume
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Rejected
@@ -168,6 +169,27 @@ def test_expired_join_token_is_replaced_on_request() -> None:
         assert second.expires_at_ns is not None
         assert second.expires_at_ns >= first.expires_at_ns
         assert (await token(rotate=True, lifetime_s=0)).expires_at_ns is None
+
+    asyncio.run(test())
+
+
+def test_new_nodes_and_promotions_are_announced_once() -> None:
+    async def test() -> None:
+        manager = Manager()
+        manager.rows += (NotificationChannel(id="ops", kind="webhook"),)
+        await manager.start()
+        for role, name in ((Role.JOIN_WORKER, "n3"), (Role.JOIN_MANAGER, "n4")):
+            key = certificates.public_key(certificates.new_key())
+            join = JoinRequest(public_key=key, name=name, address="192.0.2.3")
+            promote = SetNodeRoleRequest(ref=name, role=NodeRole.MANAGER)
+            for _ in range(2):
+                await manager.call(role, "", "Join", join)
+                await manager.call(Role.ADMIN, "admin", "SetNodeRole", promote)
+        assert [row.title for row in manager.store.tables.all(Notification)] == [
+            "Worker n3 has joined",
+            "Node n3 was promoted to manager",
+            "Manager n4 has joined",
+        ]
 
     asyncio.run(test())
 

@@ -93,11 +93,14 @@ def test_sessions_of_removed_or_rotated_user_end_immediately(tmp_path: Path) -> 
         ):
             vera = await browser.stage.user(f"vera{number}", UserRole.VIEWER)
             await browser.log_in(await browser.link(vera))
+            unused = await browser.link(vera)
             async with browser.live() as live:
                 await browser.stage.call(browser.stage.admin, f"{USERS_SERVICE}/{method}", request)
                 while (await live.receive()).type is aiohttp.WSMsgType.TEXT:
                     pass
                 assert live.close_code == LOGGED_OUT
+            assert (await browser.get("/ask/service?ref=web"))[0] == 401
+            await browser.log_in(unused)
             assert (await browser.get("/ask/service?ref=web"))[0] == 401
 
     visit(tmp_path, script)

@@ -1,0 +1,149 @@
+"""What revoking a user does besides rejecting their certificate, and what it leaves to an admin.
+
+Nothing that the user set up is removed, because the cluster may depend on it. It is listed instead.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from skep.domain.principal import Principal
+from skep.domain.rows.authority import Authority
+from skep.domain.rows.backups import BackupDestination
+from skep.domain.rows.git import GitSource, StackKeys
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.notifications import NotificationChannel
+from skep.domain.rows.objects import Registry, Revision, Service, revision_id
+from skep.domain.rows.operations import Operation
+from skep.domain.rows.users import User, UserRole
+from skep.explain.node_removal import advise_removal
+from skep.explain.text import printable
+from skep.identity import authority as authorities
+from skep.manager.database.store.core.tables import View
+from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.authorization.core.data import restriction_of_services
+from skep.runtime.env import Ids
+
+LISTED_LIMIT = 200
+"""Maximum number of nodes, and of workloads, in a response. It is stored for retries."""
+
+_KNOWN_TO_ADMINS = (
+    "every secret and all registry, Git, notification and backup destination credentials; "
+    "replace them where they were issued",
+    "the CA's private key, from a cluster backup: skep ca --rotate",
+    "the unlock key, if autolock is enabled: skep cluster unlock-key --rotate",
+    "the recovery key, which cannot be changed; without the destination's credentials, it opens "
+    "only backups that were already copied",
+    "a way into the nodes, such as an SSH key, because admins have root access to them",
+)
+
+
+def revoke_access(tx: Transaction, user: User, ids: Ids) -> tuple[str, ...]:
+    """Replace the join tokens if the user is an admin, and return a report as lines of text."""
+    lines, is_admin = [], user.role is UserRole.ADMIN
+    for authority in tx.all(Authority) if is_admin else ():
+        tx.update(authorities.with_new_join_keys(authority, tx.now_ns, ids))
+        lines.append("both join tokens were replaced; for a new one, run: skep join-token worker")
+    remaining = [
+        *_list_credentials(tx, user),
+        *_limit("nodes", list(_list_nodes(tx, user)) if is_admin else []),
+        *_list_sources(tx, user),
+        *_limit("services and operations", list(_list_workloads(tx, user))),
+    ]
+    if remaining:
+        lines.append(f"review what {user.id} has set up, which remains in effect:")
+        lines += (f"  {line}" for line in remaining)
+    warning = f"anyone who had the old credentials of {user.id} may still know"
+    if is_admin:
+        lines.append(f"{warning}:")
+        lines += (f"  {line}" for line in _KNOWN_TO_ADMINS)
+    elif user.role is UserRole.DEPLOYER:
+        stacks = f"the stacks {', '.join(user.stacks)}" if user.stacks else "all stacks"
+        lines.append(f"{warning} the secrets of {stacks}")
+    return tuple(map(printable, lines))
+
+
+def _limit(kind: str, lines: list[str]) -> list[str]:
+    excess = len(lines) - LISTED_LIMIT
+    return [*lines[:LISTED_LIMIT], f"{excess} more {kind}: skep audit"] if excess > 0 else lines
+
+
+def _is_user(principal: Principal, user: User) -> bool:
+    """Return whether a principal is this user, and not an earlier one with the same name."""
+    return (principal.user, principal.user_created_at_ns) == (user.id, user.created_at_ns)
+
+
+def _list_credentials(view: View, user: User) -> Iterator[str]:
+    rows: list[tuple[User | NotificationChannel | BackupDestination | Registry, str, str]] = []
+    for other in view.all(User):
+        if other.serials and other.id != user.id:
+            rows.append((other, f"{other.role.value} {other.id}", f"user rm {other.id}"))
+    for channel in view.all(NotificationChannel):
+        rows.append((channel, f"notification channel {channel.id}", f"notify rm {channel.id}"))
+    for row in view.all(BackupDestination):
+        if row.endpoint is not None:
+            rows.append((row, f"backup destination {row.id}", f"backup destination rm {row.id}"))
+    for registry in view.all(Registry):
+        command = f"registry logout {shlex.quote(registry.name)}"
+        rows.append((registry, f"credentials for registry {registry.name}", command))
+    is_admin = user.role is UserRole.ADMIN
+    for item, subject, command in sorted(rows, key=lambda entry: entry[1]):
+        if item.author is not None and _is_user(item.author, user):
+            yield f"{subject}: skep {command}"
+        # 0.4.0 recorded no authors.
+        elif item.author is None and is_admin and item.updated_at_ns >= user.created_at_ns:
+            yield f"{subject} (author unknown): skep {command}"
+
+
+def _list_nodes(view: View, user: User) -> Iterator[str]:
+    """Admins share the join tokens, so the user could have added any node that is newer."""
+    for node in sorted(view.all(Node), key=lambda node: (not node.control_address, node.name)):
+        if node.created_at_ns >= user.created_at_ns:
+            subject = f"{node.role.value} {node.name} at {node.description.address}"
+            yield f"{subject} (joined with a token that any admin could read): " + (
+                advise_removal(node).render()
+            )
+
+
+def _list_sources(view: View, user: User) -> Iterator[str]:
+    author = f"{user.role.value} {user.id}"
+    identities = (author, user.created_at_ns), (author, 0)
+    for source in sorted(view.all(GitSource), key=lambda source: source.id):
+        keys = view.get(StackKeys, source.id) or StackKeys(id=source.id)
+        if (source.owner, source.owner_created_at_ns) in identities:
+            yield f"followed stack {source.id} and its webhook: skep stack follow {source.id}"
+        elif (keys.credentials_owner, keys.credentials_owner_created_at_ns) in identities:
+            yield f"Git credentials of stack {source.id}: skep stack unfollow {source.id}"
+
+
+def _list_workloads(view: View, user: User) -> Iterator[str]:
+    author = f"{user.role.value} {user.id}"
+    for operation in view.all(Operation):
+        is_own = operation.author == author and operation.created_at_ns >= user.created_at_ns
+        if is_own and not operation.is_finished:
+            subject = f"{operation.kind.value} of {operation.subject}"
+            yield f"{subject}: skep operation cancel {operation.id}"
+    for service in sorted(view.all(Service), key=lambda service: service.name):
+        if not service.is_removing and _is_author(view, service, user):
+            kind = "service" if service.one_off is None else "run"
+            detail = ""
+            if restriction := restriction_of_services(view, stack_name(view, service), [service]):
+                is_borrower = not restriction.is_admin_only
+                detail = " (uses other stacks' objects)" if is_borrower else " (admin-only)"
+            yield f"{kind} {service.name}{detail}: skep service rm {service.name}"
+
+
+def _is_author(view: View, service: Service, user: User) -> bool:
+    if (run := service.one_off) is not None:
+        is_own = run.author == f"{user.role.value} {user.id}" and run.finished_at_ns is None
+        return is_own and service.created_at_ns >= user.created_at_ns
+    row = view.get(Revision, revision_id(service.id, service.revision))
+    return row is not None and any(
+        # A principal without a creation time is from 0.4.0.
+        _is_user(principal, user)
+        if principal.user_created_at_ns
+        else principal.user == user.id and row.created_at_ns >= user.created_at_ns
+        for principal in (row.spec_author, row.principal)
+    )
