@@ -146,6 +146,7 @@ SCENARIOS = {
     "stranded-restore": "tests.sim.scenarios.restores:stranded_restore",
     "failed-members": "tests.sim.scenarios.member_data:failed_members",
     "migrated-data": "tests.sim.scenarios.migrated_data:migrated_data",
+    "displaced-backups": "tests.sim.scenarios.backups:displaced_backups",
     "shrinking-backups": "tests.sim.scenarios.backups:shrinking_backups",
     "interrupted-backups": "tests.sim.scenarios.backups:interrupted_backups",
     "failing-routes": "tests.sim.scenarios.failing_routes:failing_routes",

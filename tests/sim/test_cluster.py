@@ -207,6 +207,7 @@ STEPS = (
     "history",
     "interrupted-backups",
     "shrinking-backups",
+    "displaced-backups",
     "callers",
     "judged-canaries",
     "canary-evidence",

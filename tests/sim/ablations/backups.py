@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.manager.operations.backups import capture
-from skep.manager.operations.backups.core import dumps, runs, steps
+from skep.manager.operations.backups.core import catalog, dumps, runs, steps
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -25,7 +25,14 @@ def _trust_every_backup(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(runs, "assess", lambda tx, backup: backup)
 
 
+def _count_every_backup(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(catalog, "select_protected", lambda backups, policy: set())
+
+
 BACKUPS = {
+    "requested backups displace no others": Ablation(
+        _count_every_backup, "displaced-backups", range(1), ("displaced an admin's",)
+    ),
     "a dump stands for one mount": Ablation(
         _dump_whole_volumes, "shrinking-backups", range(1), ("omits files",)
     ),

@@ -7,13 +7,17 @@ the catalog lists only snapshots that exist and have been read back.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from unittest import mock
 
 from skep.domain.base import pairs, replace
 from skep.domain.rows.backups import Backup, BackupDestination, BackupEndpoint, BackupSeries
+from skep.domain.rows.operations import Operation
+from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.backups import BackupPolicy, BackupSpec, Retention
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import BACKUP_LABEL, Mount, MountKind
+from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.backups.adapters import backend as adapter
 from skep.manager.operations.backups.core import sources
 from skep.manager.operations.core.claims import list_active
@@ -97,6 +101,38 @@ async def shrinking_backups(world: World) -> None:
             entry.size_bytes == FULL_BYTES for entry in snapshots
         ):
             world.problem("violation: retention deleted the last good backup")
+
+
+async def displaced_backups(world: World) -> None:
+    """A deployer requests more backups than are retained. The admin's backup must remain."""
+    backend = FakeBackend()
+    with (
+        errors_are_problems(world),
+        mock.patch.object(adapter, "ResticBackend", return_value=backend),
+        mock.patch.object(sources, "why_cannot_back_up", return_value=""),
+    ):
+        cluster = SimCluster(world)
+        client = await start_cluster(cluster)
+        leader = cluster.leader()
+        assert leader is not None
+        await leader.store.update(lambda tx: tx.create(DESTINATION))
+        await client.services.create(SPEC)
+        await wait_for_services(cluster)
+        (started,) = await client.backups.start("data")
+        first = await wait_for_backup(client, started)
+
+        def attribute(tx: Transaction, operation_id: str) -> None:
+            operation = tx.get(Operation, operation_id)
+            assert operation is not None
+            tx.update(replace(operation, author="deployer anna"))
+
+        await leader.store.update(lambda tx: tx.create(User(id="anna", role=UserRole.DEPLOYER)))
+        for _ in range(2):
+            (started,) = await client.backups.start("data")
+            await leader.store.update(partial(attribute, operation_id=started.id))
+            await wait_for_backup(client, started)
+        if first.snapshot_id not in backend.repositories[first.repository.path]:
+            world.problem("violation: a deployer's backups displaced an admin's")
 
 
 async def _crash_leader_during(cluster: SimCluster, backend: FakeBackend, step: str) -> None:
