@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 class Connect(Protocol):
     """Returns an in-process client for an unattended change. It needs no closing.
 
-    Its calls have the author's current permissions, within the limits of the delegation. They are
-    audited as deferred writes, and fail with `Unavailable` once this manager is not the leader.
+    Its calls have the author's current permissions. They are audited as deferred writes, and
+    fail with `Unavailable` once this manager is not the leader.
     """
 
-    def __call__(self, author: str | Principal, delegation: Delegation) -> Cluster:
-        """Connect on behalf of an author such as "deployer anna", or of a revision's principal."""
+    def __call__(self, author: Principal, delegation: Delegation) -> Cluster:
+        """Connect on behalf of a followed stack, or of the author of a revision."""

@@ -202,7 +202,7 @@ class ManagerNode:
         attend = self._authorizer.run_while_authorized
         return WebUiContext(self._env, self.store, self._served, attend, identity)
 
-    def connect_for(self, author: str | Principal, delegation: Delegation) -> Cluster:
+    def connect_for(self, author: Principal, delegation: Delegation) -> Cluster:
         """Implement `skep.manager.controllers.delegation.Connect`."""
         from skep.manager.api.webui.client import connect
 

@@ -115,13 +115,13 @@ class IssuedIdentity(Struct, frozen=True, kw_only=True):
 
 
 class Delegation(Struct, frozen=True, kw_only=True):
-    """An unattended change to a stack, which the leader makes on behalf of a user."""
+    """An unattended change to a stack, which the leader makes for a user or a followed stack."""
 
     action: str
     """The name in the audit log, such as "GitDeploy"."""
     stack: str
-    is_privileged: bool = False
-    """Whether all of the user's permissions apply, and not only those of the stack's deployer."""
+    planned_account: str = ""
+    """Only in the plan for a grant that is not stored yet: the account whose limits will apply."""
 
 
 class Caller(Struct, frozen=True, kw_only=True):
@@ -140,12 +140,6 @@ class Caller(Struct, frozen=True, kw_only=True):
     """The manager that forwarded the call, if any."""
     delegation: Delegation | None = None
     """Set if the leader makes the call on behalf of the user. There is then no certificate."""
-
-    @property
-    def only_stack(self) -> str:
-        """The stack to which a delegation limits the caller, or "" if there is no such limit."""
-        delegation = self.delegation
-        return "" if delegation is None or delegation.is_privileged else delegation.stack
 
 
 current_caller: ContextVar[Caller | None] = ContextVar("current_caller", default=None)

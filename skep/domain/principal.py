@@ -6,9 +6,17 @@ from collections.abc import Callable
 
 from skep.domain.base import Struct
 
+STACK_PREFIX = "stack:"
+"""Starts the name of a followed stack's principal. User names cannot contain a colon."""
+
+
+def followed_stack(name: str) -> str:
+    """Return the stack that a principal's name stands for, or "" if it is a user's."""
+    return name.removeprefix(STACK_PREFIX) if name.startswith(STACK_PREFIX) else ""
+
 
 class Principal(Struct, frozen=True, kw_only=True):
-    """The user on whose behalf a task or a node job runs. Only managers set it.
+    """The user or followed stack on whose behalf a task or a node job runs. Managers set it.
 
     It is a record of a past decision. Recurring work, such as probes and scheduled backups, keeps
     the principal of the revision that defined it, even if that user is later removed or restricted.
@@ -26,9 +34,14 @@ class Principal(Struct, frozen=True, kw_only=True):
     is_preview: bool = False
     """Whether a preview defined the work. A user's previews share a separate, smaller account."""
     only_stack: str = ""
-    """If set, the user delegated the work with only the permissions of this stack's deployer."""
+    """Only set by 0.4.0, which recorded the work of this followed stack under a user's name."""
     user_created_at_ns: int = 0
     """If set, it distinguishes the user from a later one with the same name."""
+
+    @property
+    def name(self) -> str:
+        """The name of the user or the followed stack, such as "anna" or "stack:shop"."""
+        return STACK_PREFIX + self.only_stack if self.only_stack else self.user
 
     def limited_by(self, other: Principal) -> Principal:
         """Return the principal of work that two principals have defined: the less privileged."""

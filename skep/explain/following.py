@@ -15,7 +15,7 @@ from skep.explain.text import format_duration, join_names, printable
 
 SUBJECT = "git"
 """The subject of the findings about following."""
-PRIVILEGED_WARNING = "everyone who can push to it gets your admin permissions on this cluster"
+PRIVILEGED_WARNING = "everyone who can push to it gets admin permissions on this cluster"
 
 _STATES = {
     GitState.FOLLOWING: ("good", "Following"),

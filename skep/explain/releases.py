@@ -20,7 +20,7 @@ from skep.explain.text import format_duration, times
 
 # A problem that starts later than this after a release is not attributed to it.
 ONSET_NS = 3600 * SECOND_NS
-# The end of the author of an unattended change, such as " (GitDeploy limited to shop)".
+# The end of the author of an unattended change, such as " (GitDeploy of shop)".
 _DELEGATION = re.compile(r" \((\w+) (?:of|limited to) \S+\)$")
 _TRIGGERS = {GIT_DEPLOY: "Git", IMAGE_UPDATE: "image update"}
 

@@ -56,6 +56,8 @@ def _to_json(git: GitView) -> dict[str, object]:
         "url": git.url,
         "reference": git.reference,
         "state": git.state.value,
+        "privileged": git.is_privileged,
+        "grant": git.grant,
         "deployed_commit": git.deployed_commit or None,
         "latest_commit": git.head or None,
         "polled_at": to_seconds(git.polled_at_ns),
@@ -71,6 +73,7 @@ def _describe_poll(git: GitView) -> str:
 _FIELDS: tuple[Field[_Row], ...] = (
     Field("", "REFERENCE", lambda row: row.git and following.short_reference(row.git)),
     Field("", "COMMIT", lambda row: row.git and following.short_commit(row.git.deployed_commit)),
+    Field("", "GRANT", lambda row: row.git and ("admin" if row.git.is_privileged else "deployer")),
     Field("", "POLLED", lambda row: row.git and _describe_poll(row.git)),
     Field(
         "",

@@ -146,8 +146,9 @@ async def _plan(
         response = await cluster.git.follow(
             source, credentials=credentials, accept_new_storage=has_new_storage
         )
-        # The webhook's secret does not change while a stack follows a repository.
-        return _describe_webhook(response) if privileged is not None else Result()
+        # Resuming changes the webhook's secret only after a warning.
+        is_new = privileged is not None or bool(planned.warnings)
+        return _describe_webhook(response) if is_new else Result()
 
     return Plan(
         effects=(
@@ -156,6 +157,7 @@ async def _plan(
             *(f"warning: {printable(warning)}" for warning in planned.warnings),
             f"stack {name} will deploy commit {source.confirmed_commit[:12]} of "
             f"{following.describe_source(source.spec)}, and every later one",
+            f"commits have {source.describe_grant()}",
             *([f"commit message: {printable(planned.subject)}"] if planned.subject else []),
             *await describe_plan(cluster, planned.plan),
         ),

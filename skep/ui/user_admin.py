@@ -9,7 +9,7 @@ from skep.client import ClientError, Cluster, PermissionDenied
 from skep.domain.base import replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import BadValue, size_bytes, size_text
-from skep.domain.rows.users import ROOT_USER, Quota, Usage, User, UserCertificate, UserRole
+from skep.domain.rows.users import Quota, Usage, User, UserCertificate, UserRole, is_stack_account
 from skep.explain.quotas import format_quota, index_usages, list_limits, list_ports
 from skep.explain.text import json_file, pluralize, to_seconds
 from skep.identity import certificates, credentials_file
@@ -65,7 +65,7 @@ def _build_user(
         title = f"Change limits of {user.id}"
         offers.append(Offer("Change limits", "limit-user", fixed, title=title, values=values))
     # Users cannot revoke the certificate with which they would receive the new one.
-    if user.id not in (ROOT_USER, caller):
+    if user.id != caller and not is_stack_account(user.id):
         title = f"Rotate credentials of {user.id}"
         offers.append(Offer("Rotate credentials", "rotate-user", ref, title=title))
     if is_removable:

@@ -152,6 +152,7 @@ SCENARIOS = {
     "failing-routes": "tests.sim.scenarios.failing_routes:failing_routes",
     "git": "tests.sim.scenarios.git:following",
     "git-after-revert": "tests.sim.scenarios.git:after_revert",
+    "git-after-removal": "tests.sim.scenarios.git:after_removal",
     "notifications": "tests.sim.scenarios.notifications:notifications",
     "unresponsive-routers": "tests.sim.scenarios.kills:unresponsive_routers",
     "eager-checks": "tests.sim.scenarios.agent_time:eager_checks",

@@ -260,6 +260,7 @@ STEPS = (
     "replaced-canary",
     "group-changes",
     "git-after-revert",
+    "git-after-removal",
     "notifications",
     "failing-routes",
     "staggered-kills",

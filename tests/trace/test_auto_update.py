@@ -11,6 +11,7 @@ from skep.domain.base import replace
 from skep.domain.identity import Delegation
 from skep.domain.messages.control import DeployStackRequest, StackServicesRequest
 from skep.domain.options.option import with_value
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.auto_updates import IMAGE_UPDATE
 from skep.domain.rows.auto_updates import AutoUpdateState as State
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
@@ -28,7 +29,7 @@ from skep.domain.spec.service import FailureAction, ServiceMode, StackSpec, Upda
 from skep.errors import CallError, Rejected
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack, take_down_stack
 from skep.manager.controllers.notifications.core.workloads import Workloads
-from skep.manager.database.store.core.authors import LOCAL, delegate
+from skep.manager.database.store.core.authors import delegate
 from skep.manager.operations.core.claims import on_service
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
 from tests.trace.support.auto_updates import BAD, MINUTE_NS, OFTEN, UpdateStage, app, digest, shop
@@ -400,7 +401,7 @@ def test_transaction_rejects_an_update_that_a_deploy_has_overtaken(stage: Update
     update_to(stage, 2)
     resume()
     stage.deploy(shop(app(env=(("A", "1"),))))
-    caller = delegate(LOCAL, Delegation(action=IMAGE_UPDATE, stack="shop", is_privileged=True))
+    caller = delegate(CLUSTER_PRINCIPAL, Delegation(action=IMAGE_UPDATE, stack="shop"))
     request = DeployStackRequest(request_id="r", spec=StackSpec(name="shop"), partial=True)
     with pytest.raises(CallError, match="no image update is due"):
         stage.deploy_as(caller, request)

@@ -99,7 +99,7 @@ class AutoUpdater(Reconciler):
                 await self._release(name, plan.update)
 
     async def _release(self, stack: str, update: Update) -> None:
-        delegation = Delegation(action=IMAGE_UPDATE, stack=stack, is_privileged=True)
+        delegation = Delegation(action=IMAGE_UPDATE, stack=stack)
         try:
             client = self._connect(update.author, delegation)
             response = await client.stacks.deploy(StackSpec(name=stack), partial=True)

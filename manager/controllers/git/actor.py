@@ -19,6 +19,7 @@ from skep.manager.controllers.git.core.deploys import DeployOptions, compute_dig
 from skep.manager.controllers.git.core.repositories import Head, ReadResult, Repositories
 from skep.manager.controllers.git.core.schedule import Schedule, SourceKey, key_of
 from skep.manager.database.reconciler.loop import Reconciler
+from skep.manager.database.store.core.authors import is_granted
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.workloads.stacks.core.following import status
@@ -83,7 +84,8 @@ class GitController(Reconciler):
         if view.count(GitSource):
             self.requeue_after(key, TICK_S)
         is_waiting = self._leader.awaits_nodes() or status.is_awaiting_resume(view)
-        sources = () if is_waiting else (row for row in view.all(GitSource) if not row.paused_by)
+        rows = () if is_waiting else view.all(GitSource)
+        sources = (row for row in rows if not row.paused_by and is_granted(view, row))
         due = self._schedule.select(sources, self.env.now(), self.store.wall_ns)
         for read_key, task in tuple(self._reads.items()):
             if task.done() or read_key not in self._schedule:
@@ -104,17 +106,13 @@ class GitController(Reconciler):
 
     async def _poll(self, batch: Sequence[GitSource]) -> None:
         view, started_at_ns = self.store.tables, self.store.wall_ns
-        heads = {row.id: Head(error=status.find_owner_problem(view, row)) for row in batch}
-        allowed = [row for row in batch if not heads[row.id].error]
 
         async def poll() -> dict[str, Head]:
-            remotes = [attempts.build_remote(view, row) for row in allowed]
-            results = await self._repositories.poll(remotes) if remotes else ()
-            return {row.id: head for row, head in zip(allowed, results, strict=True)}
+            remotes = [attempts.build_remote(view, row) for row in batch]
+            results = await self._repositories.poll(remotes)
+            return {row.id: head for row, head in zip(batch, results, strict=True)}
 
-        heads |= await self._guard(
-            poll, lambda error: {row.id: Head(error=error) for row in allowed}
-        )
+        heads = await self._guard(poll, lambda error: {row.id: Head(error=error) for row in batch})
         now, wall_ns = self.env.now(), self.store.wall_ns
         for source in batch:
             result = self._results[source.id] = Lookup(source, heads[source.id], started_at_ns)
@@ -167,13 +165,11 @@ class GitController(Reconciler):
             await self.store.update(write, term=self.term)
 
     async def _read(self, source: GitSource) -> ReadResult:
-        if problem := status.find_owner_problem(self.store.tables, source):
-            return ReadResult(head=Head(error=problem))
         return await self._repositories.read(attempts.build_request(self.store.tables, source))
 
     async def _deploy(self, read: Lookup, options: DeployOptions, subject: str) -> Failure | None:
         source = read.source
-        stacks = self._connect(source.owner, source.delegation).stacks
+        stacks = self._connect(source.principal, source.delegation).stacks
         try:
             # The transaction checks the confirmation that is stored in the source instead.
             await stacks.deploy(

@@ -136,7 +136,9 @@ async def _plan_deploy(
     """Plan with the permissions of later deploys. The response has the errors of the commit."""
     try:
         options = deploy_options(source.id, source.spec, stack)
-        return await context.connect(source.owner, source.delegation).stacks.plan(**options)
+        account = requests.find_planned_account(context.store.tables, source)
+        delegation = replace(source.delegation, planned_account=account)
+        return await context.connect(source.principal, delegation).stacks.plan(**options)
     except Rejected as error:
         code, messages = Code.INVALID_ARGUMENT.name, stack.errors or (str(error),)
         return PlanStackResponse(errors=tuple(PlanError(code=code, message=m) for m in messages))

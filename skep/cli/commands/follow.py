@@ -159,6 +159,7 @@ async def _confirm(
     output.note(f"commit {commit} of {describe_source(source.spec)}")
     if planned.subject:
         output.note(f"  {printable(planned.subject)}")
+    output.note(f"commits have {source.describe_grant()}")
     for warning in planned.warnings:
         output.warn(printable(warning))
     if source.is_privileged:

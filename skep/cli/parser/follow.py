@@ -62,7 +62,7 @@ def add_follow_commands(stack: Subparsers) -> None:
     follow.value("-i --identity-file", "KEY", text, type=nonempty)
     text = "CA certificate of the HTTPS server, in PEM format"
     follow.value("--ca-file", "FILE", text, type=nonempty)
-    text = "give commits your admin permissions, instead of those of a deployer of this stack"
+    text = "give commits admin permissions, instead of those of a deployer of this stack"
     follow.switch("--privileged", text)
     follow.switch("--force -y --yes", "do not prompt for confirmation")
     waiting(follow, for_updates=True)

@@ -13,7 +13,7 @@ WEBHOOK_PATH = "/hooks/git/"
 class FollowStackRequest(Struct, frozen=True, kw_only=True):
     """Plans the deploy of a repository's current commit or, once confirmed, starts following it.
 
-    The request replaces all settings, and makes its caller the owner of the source.
+    The request replaces all settings, and replaces the stack's grant with one from its caller.
     """
 
     request_id: str

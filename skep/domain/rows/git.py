@@ -5,9 +5,11 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct, redacted_repr, replace
-from skep.domain.identity import Delegation
+from skep.domain.identity import Delegation, Role
+from skep.domain.principal import STACK_PREFIX, Principal
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import RevisionOutcome
+from skep.domain.rows.users import ROOT_USER
 from skep.domain.tasktext import Text, quote
 
 GIT_DEPLOY = "GitDeploy"
@@ -76,11 +78,14 @@ class GitAttempt(Struct, frozen=True, kw_only=True):
 
 
 class GitSource(Object, frozen=True, kw_only=True):
-    """The repository that a stack follows. Its ID is the name of the stack."""
+    """The repository that a stack follows, and the grant with which its commits are deployed.
+
+    Its ID is the name of the stack.
+    """
 
     spec: GitSpec
     owner: str
-    """The user on whose behalf commits are deployed, such as "deployer anna"."""
+    """The user who made the grant, such as "deployer anna". It ends if that user is removed."""
     owner_created_at_ns: int = 0
     """Distinguishes `owner` from a later user with the same name."""
     is_privileged: bool = False
@@ -107,11 +112,35 @@ class GitSource(Object, frozen=True, kw_only=True):
     """The outcome of `release`, saved before later revisions push it out of the history."""
     accepts_new_storage: bool = False
     """Whether `confirmed_commit` may put new storage in place of a service's data."""
+    has_own_quota: bool = False
+    """Set by an admin's grant. A deployer's shares that deployer's quota and ports instead."""
+
+    @property
+    def principal(self) -> Principal:
+        """The stack's principal, which deploys its commits and image updates."""
+        return Principal(user=STACK_PREFIX + self.id, is_admin=self.is_privileged)
 
     @property
     def delegation(self) -> Delegation:
-        """The limits within which commits are deployed on behalf of `owner`."""
-        return Delegation(action=GIT_DEPLOY, stack=self.id, is_privileged=self.is_privileged)
+        """What marks a call as a deploy from Git."""
+        return Delegation(action=GIT_DEPLOY, stack=self.id)
+
+    @property
+    def granted_by(self) -> str:
+        """The name of `owner`, or `ROOT_USER`."""
+        role, _, name = self.owner.partition(" ")
+        return ROOT_USER if role == Role.MANAGER.value else name
+
+    @property
+    def account(self) -> str:
+        """The name of the `User` row with the quota and the ports that apply to commits."""
+        return STACK_PREFIX + self.id if self.has_own_quota else self.granted_by
+
+    def describe_grant(self) -> str:
+        """Return text such as "admin permissions, granted by anna"."""
+        limited = f"deployer permissions with the quota of {self.account}"
+        permissions = "admin permissions" if self.is_privileged else limited
+        return f"{permissions}, granted by {self.granted_by}"
 
     @property
     def current_release(self) -> GitAttempt | None:
@@ -141,7 +170,7 @@ class GitState(enum.Enum):
     DEPLOYING = "deploying"
     """A commit is being fetched or rolled out, or its release is awaiting promotion."""
     PAUSED = "paused"
-    """A user has changed the stack manually."""
+    """A user has changed the stack manually, or its grant needs an admin's confirmation."""
     AWAITING_RESUME = "awaiting_resume"
     """The cluster was restored or its managers were reverted, and has not been resumed."""
     POLL_FAILED = "poll_failed"
@@ -183,6 +212,9 @@ class GitView(Struct, frozen=True, kw_only=True):
     """The commit of the reference at the last successful poll."""
     polled_at_ns: int | None = None
     """The time of the last successful poll."""
+    is_privileged: bool = False
+    grant: str = ""
+    """What commits may do, and who has allowed that; see `GitSource.describe_grant`."""
 
 
 class PendingDeploy(Struct, frozen=True, kw_only=True):

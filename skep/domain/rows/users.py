@@ -9,21 +9,23 @@ from fnmatch import fnmatchcase
 from skep.domain import node_limits
 from skep.domain.base import ClusterId, Struct
 from skep.domain.identity import Identity, IssuedIdentity, Role
-from skep.domain.principal import Principal
+from skep.domain.principal import STACK_PREFIX, Principal
 from skep.domain.rows.objects import Object
 
 # The initial user of a new cluster. Until its first rotation, any certificate with this name is
 # accepted, because the certificate predates the database.
 FIRST_ADMIN = "admin"
 ROOT_USER = "@root"
-"""The deployer to which root on a manager's machine delegates. It is not a valid user name.
-
-It has a row only while an admin has changed its limits, and never a certificate.
-"""
+"""The account of the stacks that root on a manager made follow a repository before 0.5.0."""
 STACKS_PATTERN = re.compile(r"[A-Za-z0-9_.*?\[\]!-]{1,128}")
 """Matches a glob pattern for stack names, such as "shop-*"."""
 IMAGES_PATTERN = re.compile(r"[a-z0-9_.*?\[\]!/-]{1,255}")
 """Matches a glob pattern for image names, such as "shop/*"."""
+
+
+def is_stack_account(name: str) -> bool:
+    """Return whether a name is that of a `User` row that only holds limits of followed stacks."""
+    return name == ROOT_USER or name.startswith(STACK_PREFIX)
 
 
 class UserRole(enum.Enum):
@@ -95,7 +97,7 @@ class User(Object, frozen=True, kw_only=True):
     expires_at_ns: int = 0
     """Wall time at which the latest certificate expires."""
     quota: Quota = Quota()
-    """For an admin, it applies only to deploys from Git that have a deployer's permissions."""
+    """For an admin, it applies only to the stacks that have followed a repository since 0.4.0."""
     images: tuple[str, ...] = ()
     """Patterns such as "shop/*" that limit which images of these stacks the user may push. Empty
     allows all of them.

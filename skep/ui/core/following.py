@@ -17,6 +17,7 @@ class GitModel(ViewModel, frozen=True, kw_only=True, tag="git"):
     words: str
     source: str
     reference: str
+    grant: str = ""
     messages: tuple[str, ...] = ()
     commit: str = ""
     """The deployed commit."""
@@ -35,6 +36,7 @@ def build_git(view: GitView) -> GitModel:
         words=words,
         source=following.describe_source(view),
         reference=following.short_reference(view),
+        grant=view.grant,
         messages=tuple(following.list_messages(view)),
         commit=following.short_commit(view.deployed_commit),
         head=following.short_commit(view.head),

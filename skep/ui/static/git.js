@@ -59,6 +59,7 @@ export function gitDetails(live, name) {
     const facts = [
       ["State", state(git)],
       ["Follows", git.source],
+      ["Grant", git.grant ?? "unknown"],
       ["Deployed commit", git.commit ?? "none"],
       ["Latest commit", git.head ?? "unknown"],
       ["Last successful poll", polled],

@@ -10,6 +10,7 @@ from skep.domain.rows.updates import RevisionOutcome
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.controllers.git import actor
 from skep.manager.controllers.git.core import schedule
+from skep.manager.database.store.core import authors
 from skep.manager.workloads.stacks.core.following import status, writes
 from tests.sim.ablations.ablation import Ablation
 
@@ -44,6 +45,12 @@ def _ignore_nodes_ahead(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(module, "is_awaiting_resume", lambda _: False)
 
 
+def _keep_grants(patch: pytest.MonkeyPatch) -> None:
+    for module in (actor, status, writes):
+        patch.setattr(module, "is_granted", lambda *_: True)
+    patch.setattr(authors, "find_user", authors.find_account)
+
+
 _RESUMED = ("before the cluster is resumed",)
 
 GIT = {
@@ -61,6 +68,9 @@ GIT = {
     ),
     "a rolled-back commit is not a success": Ablation(
         _assume_success, "git", range(3), ("is not running",)
+    ),
+    "a grant ends with its user": Ablation(
+        _keep_grants, "git-after-removal", range(1), ("following is paused",)
     ),
     "following waits for the nodes after a cold start": Ablation(
         _trust_the_database, "git-after-revert", range(3), _RESUMED

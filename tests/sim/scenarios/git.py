@@ -160,6 +160,33 @@ async def following(world: World) -> None:
         await team.wait_until_deployed()
 
 
+async def after_removal(world: World) -> None:
+    """End a grant while a commit is being deployed. Nothing follows until it is confirmed."""
+
+    def set_owner(owner: str, tx: Transaction) -> None:
+        (source,) = tx.all(GitSource)
+        tx.update(replace(source, owner=owner))
+
+    with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
+        cluster = SimCluster(world, workers=1)
+        _, team = await _start(cluster, git := FakeRepositories(patch))
+        cluster.after_commits(team.check)
+        team.push()
+        await team.request_poll()
+        await asyncio.sleep(git.delay_s + world.rng("git").uniform(-0.01, 0.05))
+        await write(cluster, partial(set_owner, "deployer removed"))
+        (stack,) = read_tables(cluster).all(Stack)
+        team.checker.manual_revision = stack.revision
+        team.push()
+        await team.request_poll()
+        await restart_leader(cluster, 1.5)
+        await asyncio.sleep(15.0)
+        team.checker.manual_revision = 0
+        await write(cluster, partial(set_owner, "admin admin"))
+        await team.act("request")
+        await team.wait_until_deployed()
+
+
 async def after_revert(world: World) -> None:
     """Revert the managers, which must not deploy anything until an admin resumes the cluster."""
     with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:

@@ -258,7 +258,8 @@ class InProcessCluster:
         user = self.tables.get(User, name)
         assert user is not None, f"no such user: {name}"
         identity = Identity(cluster_id=CLUSTER, role=user.role.certificate_role, name=name)
-        caller = Caller(identity=identity, serial=user.serials[-1], expires_at_ns=FAR_NS)
+        serial = user.serials[-1] if user.serials else ""
+        caller = Caller(identity=identity, serial=serial, expires_at_ns=FAR_NS)
         credentials = self._world.network.identity("client")
         credentials.caller = lambda method, wall_ns: caller  # type: ignore[method-assign]
 

@@ -288,6 +288,11 @@ def test_new_user_with_the_same_name_only_borrows_credentials(shell: Shell, git:
     assert shell.skep("stack follow shop -y --branch own") == 0, shell.err
     shell.cluster.delete(next(user for user in shell.cluster.all(User) if user.id == "anna"))
     act_as(shell)
+    assert shell.skep("stack follow shop -y") == 5
+    assert "ask an admin to confirm it" in shell.err
+    shell.cluster.act_as("admin")
+    assert shell.skep("stack follow shop -y") == 0, shell.err
+    shell.cluster.act_as("anna")
     for flags, code in (("--branch other", 5), ("", 0), ("--branch other", 5)):
         assert shell.skep(f"stack follow shop -y {flags}") == code, shell.err
     assert "a removed user" in shell.err

@@ -16,9 +16,11 @@ from skep.domain.messages.managers import ListManagersResponse, ManagerRole
 from skep.domain.public_ports import PublicPorts, iter_daemon_ports
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.backups import Backup, BackupSeries, UncoveredData
+from skep.domain.rows.git import GitSource
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.notifications import HEARTBEAT, NotificationChannel
 from skep.domain.rows.objects import Cluster, Network, Service, Task, Volume
+from skep.domain.rows.users import UserRole
 from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION
 from skep.domain.spec.routing import routing_of
 from skep.explain.encryption import advise_replacement
@@ -26,6 +28,7 @@ from skep.explain.node_removal import advise_removal
 from skep.explain.public_ports import format_numbers, format_public_ports
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
+from skep.manager.database.store.core.authors import is_granted
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core.catalog import is_of_earlier_volume, list_health
 from skep.manager.operations.backups.core.coverage import Coverage
@@ -300,6 +303,15 @@ def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
             verb = "expires" if row.expires_at_ns > evidence.now_ns else "expired"
             problem = f"{row.subject} {verb} at {format_utc(row.expires_at_ns)}"
             yield _failed(problem, row.command, row.name if row.kind == "node" else "")
+    for source in evidence.view.all(GitSource):
+        subject, command = (
+            f"stack {source.id} follows a repository",
+            f"skep stack follow {source.id}",
+        )
+        if not is_granted(evidence.view, source):
+            yield _failed(f"{subject} with the grant of a removed user, and is paused", command)
+        elif not (source.has_own_quota or source.owner.startswith(UserRole.DEPLOYER.value)):
+            yield _failed(f"{subject} with the quota of {source.account}, not its own", command)
     if not any(row.kind == "ca" for row in certificates):
         yield _unknown("the cluster's root certificate cannot be read", "skep ca")
     for authority in evidence.view.all(Authority):

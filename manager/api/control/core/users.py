@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 
 from skep.domain.base import ClusterId, replace
+from skep.domain.checks.files import check_stack_name
 from skep.domain.identity import Identity, IssuedIdentity
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
+from skep.domain.principal import STACK_PREFIX
 from skep.domain.rows.authority import Authority, Certificate, identity_id
 from skep.domain.rows.users import (
     IMAGES_PATTERN,
-    ROOT_USER,
     STACKS_PATTERN,
     CreateUserRequest,
     RenewUserRequest,
@@ -19,6 +20,7 @@ from skep.domain.rows.users import (
     User,
     UserCertificate,
     UserRole,
+    is_stack_account,
 )
 from skep.errors import CallError, Code, Rejected
 from skep.identity import authority
@@ -26,7 +28,7 @@ from skep.identity.certificates import key_digest, read_caller
 from skep.manager.api.control.core.notices import announce
 from skep.manager.api.control.core.revocation import revoke_access
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
-from skep.manager.database.store.core.authors import author_of, identify_caller
+from skep.manager.database.store.core.authors import author_of, find_account, identify_caller
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity.core.joining import record_certificate
@@ -88,14 +90,16 @@ def rotate_user(tx: Transaction, request: RotateUserRequest, ids: Ids) -> UserCe
 def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
     """Replace a user's quota and update their allowed ports.
 
-    For an admin, they apply only to deploys from Git that have a deployer's permissions.
+    A stack's account, such as "stack:shop", is created if necessary.
 
     Raises:
         Rejected: The quota or port lists are invalid.
         CallError: The user does not exist.
     """
-    if request.ref == ROOT_USER and tx.get(User, ROOT_USER) is None:
-        tx.create(User(id=ROOT_USER, role=UserRole.DEPLOYER))
+    if request.ref.startswith(STACK_PREFIX):
+        check_stack_name(request.ref.removeprefix(STACK_PREFIX), "ref")
+    if tx.get(User, request.ref) is None and (account := find_account(tx, request.ref)):
+        tx.create(account)
     user = find_user(tx, request.ref)
     for name in request.quota.__struct_fields__:
         if getattr(request.quota, name) < 0:
@@ -195,8 +199,8 @@ def _check_patterns(role: UserRole, field: str, patterns: tuple[str, ...]) -> No
 
 
 def _issue(tx: Transaction, user: User, public_key: bytes) -> IssuedIdentity:
-    if user.id == ROOT_USER:
-        raise failed_precondition(f"{ROOT_USER} only has limits, and cannot have a certificate")
+    if is_stack_account(user.id):
+        raise failed_precondition(f"{user.id} only has limits, and cannot have a certificate")
     issuer = next(iter(tx.all(Authority)), None)
     if issuer is None:
         raise failed_precondition(

@@ -22,7 +22,6 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.schedules import next_run_ns
 from skep.domain.spec.service import RunSpec, ServiceSpec, with_digest_of
 from skep.manager.controllers.auto_update.core import blockers, failures, risks
-from skep.manager.database.store.core.authors import caller_principal, delegate
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.images.core import checks
@@ -235,7 +234,7 @@ def _find_author(view: View, stack: Stack, moving: Sequence[Service]) -> Princip
 
     This is the author of the whole spec, because `Revision.principal` stays with a user who has
     been removed, and does not record who added the key. While a repository defines the services,
-    an update has the same permissions as a commit, so it follows a new owner or a revoked grant.
+    the stack is the author, so an update has the permissions of the current grant.
     From a pause until the next release, a deployer's spec keeps that deployer's permissions. An
     admin's spec may then still be a commit's, and so keeps the limit.
     """
@@ -246,5 +245,4 @@ def _find_author(view: View, stack: Stack, moving: Sequence[Service]) -> Princip
     source = view.get(GitSource, stack.name)
     if source is None or (not author.is_admin and (source.paused_by or not source.current_release)):
         return author
-    owner = caller_principal(delegate(source.owner, source.delegation))
-    return replace(owner, user_created_at_ns=source.owner_created_at_ns)
+    return source.principal

@@ -16,7 +16,7 @@ from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import ServiceSpec, StackSpec, with_digest_of
 from skep.errors import CallError, Code
 from skep.manager.controllers.auto_update.core.plan import Update, plan_updates
-from skep.manager.database.store.core.authors import caller_principal, delegate, is_removed
+from skep.manager.database.store.core.authors import caller_principal, delegate, find_author
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -35,7 +35,7 @@ def complete_request(tx: Transaction, request: DeployStackRequest) -> DeployStac
     update = None if stack is None else plan_updates(tx, stack, tx.now_ns).update
     if stack is None or update is None or not _is_caller(tx, update):
         raise CallError(Code.FAILED_PRECONDITION, "no image update is due", {NOT_DUE: "true"})
-    if is_removed(tx, update.author):
+    if update.author.user and find_author(tx, update.author) is None:
         raise CallError(
             Code.PERMISSION_DENIED,
             f"user {update.author.user!r} has been removed, and the new user with that name does "

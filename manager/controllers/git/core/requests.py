@@ -6,7 +6,7 @@ They only change rows. The leader's actor reacts to the rows, and makes the depl
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from skep.domain.base import replace
 from skep.domain.checks.files import check_stack_name
@@ -14,14 +14,18 @@ from skep.domain.messages.control import RemoveRequest
 from skep.domain.messages.git import FollowStackRequest, FollowStackResponse, UnfollowStackResponse
 from skep.domain.rows.git import GitCredentials, GitSource, GitSpec, StackKeys
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.users import AuditEntry, User
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.controllers.git.core import urls
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import (
     author_of,
-    caller_principal,
-    identify_user,
+    find_account,
+    find_author,
+    identify_caller,
+    is_granted,
     is_limited,
+    principal_of,
 )
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -29,6 +33,8 @@ from skep.manager.workloads.authorization.core.ownership import denied
 from skep.manager.workloads.stacks.core.following.status import is_awaiting_resume
 
 NO_CREDENTIALS = GitCredentials()
+GRANT = "GrantStack"
+"""The call of the audit entry that describes a stack's new grant."""
 _COMMIT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 
 
@@ -36,13 +42,16 @@ def store_source(
     tx: Transaction, request: FollowStackRequest, new_id: Callable[[], str]
 ) -> FollowStackResponse:
     """Start, change or resume following. The response is stored, so it has no secret."""
-    return FollowStackResponse(source=write_source(tx, request, new_id())[0])
+    source, _ = write_source(tx, request, new_id())
+    grant = f"{source.id}: {source.describe_grant()}"
+    tx.create(AuditEntry(id=new_id(), caller=source.owner, call=GRANT, subject=grant))
+    return FollowStackResponse(source=source)
 
 
 def write_source(
     tx: Transaction, request: FollowStackRequest, webhook_secret: str
 ) -> tuple[GitSource, tuple[str, ...]]:
-    """Write the rows for a request. An existing webhook secret is kept.
+    """Write the rows for a request. The webhook secret is kept unless a removed user knows it.
 
     Returns:
         The source, and warnings about the earlier settings that it loses.
@@ -68,8 +77,9 @@ def write_source(
             "or host key"
         )
     is_privileged = _resolve_grant(tx, old, replace(request, spec=spec))
-    if old is not None and old.is_privileged and not is_privileged:
-        warnings.append(f"commits lose the admin permissions that {old.owner} has granted")
+    warnings += _list_losses(tx, old, keys, is_privileged=is_privileged)
+    if old is not None and not is_granted(tx, old):
+        keys = replace(keys, webhook_secret="")
     source = old or GitSource(id=name, spec=spec, owner=author, generation=0)
     if (source.spec.url, source.spec.reference) != (spec.url, spec.reference):
         source = replace(source, head="", polled_at_ns=None)
@@ -77,21 +87,63 @@ def write_source(
         source,
         spec=spec,
         owner=author,
-        owner_created_at_ns=_identify_caller(tx)[1],
+        owner_created_at_ns=identify_caller(tx).user_created_at_ns,
         is_privileged=is_privileged,
+        has_own_quota=not is_limited(tx.caller),
         generation=source.generation + 1,
         confirmed_commit=request.confirmed_commit,
         accepts_new_storage=request.accept_new_storage,
         paused_by="",
         poll_error="",
     )
+    _create_account(tx, source)
     _put(tx, source)
     _put(tx, replace(keys, webhook_secret=keys.webhook_secret or webhook_secret))
     return source, tuple(warnings)
 
 
-def _identify_caller(tx: Transaction) -> tuple[str, int]:
-    return author_of(tx), identify_user(tx, caller_principal(tx.caller)).user_created_at_ns
+def _list_losses(
+    tx: Transaction, old: GitSource | None, keys: StackKeys, *, is_privileged: bool
+) -> Iterator[str]:
+    """Yield warnings about what a new grant takes from a stack, and what removed users know."""
+    if old is None:
+        return
+    if old.is_privileged and not is_privileged:
+        yield f"commits lose the admin permissions that {old.owner} has granted"
+    elif old.has_own_quota and is_limited(tx.caller):
+        yield f"commits get your quota and ports instead of those that {old.owner} has granted"
+    if not is_granted(tx, old):
+        yield (
+            f"{old.owner} knows the webhook secret, so it is replaced; update the webhook, and "
+            "check who can still push to the repository"
+        )
+    supplier = principal_of(keys.credentials_owner)
+    supplier = replace(supplier, user_created_at_ns=keys.credentials_owner_created_at_ns)
+    if keys.credentials_owner and supplier.user and find_author(tx, supplier) is None:
+        yield (
+            f"the stored credentials came from {keys.credentials_owner}, who has been removed; "
+            "revoke them on the Git server, and replace them with --password-stdin or -i"
+        )
+
+
+def find_planned_account(view: View, source: GitSource) -> str:
+    """Return the account that has the limits of a grant that is not stored yet.
+
+    A stack's own account starts with the limits that the stack has shared until then.
+    """
+    old = view.get(GitSource, source.id)
+    if old is None or view.get(User, source.account) is not None or not is_granted(view, old):
+        return source.account
+    return old.account
+
+
+def _create_account(tx: Transaction, source: GitSource) -> None:
+    if source.has_own_quota and tx.get(User, source.account) is None:
+        account = find_account(tx, source.account)
+        limits = find_account(tx, find_planned_account(tx, source))
+        assert account is not None, source.id
+        assert limits is not None, source.id
+        tx.create(replace(account, quota=limits.quota, ports=limits.ports))
 
 
 def _resolve_spec(old: GitSource | None, request: FollowStackRequest) -> GitSpec:
@@ -113,7 +165,7 @@ def _resolve_credentials(
     tx: Transaction, keys: StackKeys, source: GitSource | None, request: FollowStackRequest
 ) -> StackKeys:
     """Return the keys with the credentials that may be sent to the requested server."""
-    caller = _identify_caller(tx)
+    caller = author_of(tx), identify_caller(tx).user_created_at_ns
     if request.credentials is not None:
         return replace(
             keys,
@@ -149,6 +201,11 @@ def _resolve_grant(tx: Transaction, old: GitSource | None, request: FollowStackR
     if is_limited(tx.caller):
         if request.is_privileged:
             raise denied(f"only admins may use --privileged, not {author_of(tx)}")
+        if old is not None and not is_granted(tx, old):
+            raise denied(
+                f"{old.owner} made stack {old.id} follow its repository, and has been removed; "
+                f"ask an admin to confirm it: skep stack follow {old.id}"
+            )
         return False
     if request.is_privileged is not None:
         return request.is_privileged

@@ -18,9 +18,15 @@ REJECTION_DELAY_S = 5.0
 
 
 def observe_sources(view: View, now_ns: int) -> Iterator[Condition]:
-    """Yield the conditions of the polls and of the latest commit of each active source."""
+    """Yield the conditions of the grant, the polls and the latest commit of each source."""
     is_awaiting_resume = status.is_awaiting_resume(view)
     for source in tuple(view.all(GitSource)):
+        key, subject = f"git/{source.id}/grant", f"Deploys from Git to stack {source.id}"
+        if problem := status.find_grant_problem(view, source):
+            title, lines = f"{subject} need an admin's confirmation", _describe(problem)
+            yield Condition(key, State.FAILING, title, lines.copy, REJECTION_DELAY_S)
+            continue
+        yield Condition(key, State.HEALTHY, f"{subject} have been confirmed")
         if source.paused_by:
             continue
         if is_awaiting_resume:

@@ -1,8 +1,10 @@
 """Records which user caused a change, so that the leader can continue it on that user's behalf.
 
-An author is a role and a name, as in the audit log: "deployer anna". An unattended change also
-has its delegation, as in "deployer anna (GitDeploy limited to shop)", so that the limit applies to
-all of its later steps. The store rejects a spec from a reconciler that has not called `act_for`.
+An author is a role and a name, as in the audit log: "deployer anna". A followed stack is an author
+too, with the permissions of its current grant. An unattended change also names its action, as in
+"deployer stack:shop (GitDeploy of shop)".
+
+The store rejects a spec from a reconciler that has not called `act_for`.
 """
 
 from __future__ import annotations
@@ -11,8 +13,15 @@ import re
 
 from skep.domain.base import ClusterId, replace
 from skep.domain.identity import Caller, Delegation, Identity, Role
-from skep.domain.principal import CLUSTER_PRINCIPAL, UNKNOWN_PRINCIPAL, Principal
-from skep.domain.rows.users import ROOT_USER, AuditEntry, User, UserRole
+from skep.domain.principal import (
+    CLUSTER_PRINCIPAL,
+    STACK_PREFIX,
+    UNKNOWN_PRINCIPAL,
+    Principal,
+    followed_stack,
+)
+from skep.domain.rows.git import GIT_DEPLOY, GitSource
+from skep.domain.rows.users import AuditEntry, User, UserRole, is_stack_account
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 
@@ -37,75 +46,114 @@ def _describe(caller: Caller | None) -> str:
     if caller is None:
         return LOCAL
     author, delegation = f"{caller.identity.role.value} {caller.identity.name}", caller.delegation
-    if delegation is None:
-        return author
-    scope = "of" if delegation.is_privileged else "limited to"
-    return f"{author} ({delegation.action} {scope} {delegation.stack})"
+    return author if delegation is None else f"{author} ({delegation.action} of {delegation.stack})"
 
 
 def split_author(author: str) -> tuple[str, str, Delegation | None]:
     """Return the role, the name and the delegation of an author."""
-    delegation = None
-    if match := _DELEGATED.fullmatch(author):
-        author = match[1]
-        delegation = Delegation(action=match[2], stack=match[4], is_privileged=match[3] == "of")
-    role, _, name = author.partition(" ")
-    return role, name, delegation
+    match = _DELEGATED.fullmatch(author)
+    role, _, name = (match[1] if match else author).partition(" ")
+    if match is None:
+        return role, name, None
+    if match[2] == GIT_DEPLOY or match[3] != "of":
+        # 0.4.0 recorded the changes of a followed stack under the name of a user or a manager.
+        role = Role.ADMIN.value if role == Role.MANAGER.value else role
+        name = STACK_PREFIX + match[4]
+    return role, name, Delegation(action=match[2], stack=match[4])
 
 
 def principal_of(author: str) -> Principal:
     """Return the principal of the work that an author has requested.
 
-    Every principal originates here. An author that is missing or not recognized is not an admin.
+    An author that is missing or not recognized is not an admin.
     """
-    role, name, delegation = split_author(author)
+    role, name, _ = split_author(author)
     if role == Role.MANAGER.value or author == SCHEDULE:
         return CLUSTER_PRINCIPAL
-    if not name:
-        return UNKNOWN_PRINCIPAL
-    only_stack = "" if delegation is None or delegation.is_privileged else delegation.stack
-    return Principal(user=name, is_admin=role == Role.ADMIN.value, only_stack=only_stack)
+    return Principal(user=name, is_admin=role == Role.ADMIN.value) if name else UNKNOWN_PRINCIPAL
 
 
-def find_user(view: View, name: str, only_stack: str = "") -> User | None:
+def find_account(view: View, name: str) -> User | None:
+    """Return the row with an account's limits. A stack's account has default limits without one."""
+    if (user := view.get(User, name)) is None and is_stack_account(name):
+        stack = followed_stack(name)
+        return User(id=name, role=UserRole.DEPLOYER, stacks=(stack,) if stack else ())
+    return user
+
+
+def is_granted(view: View, source: GitSource) -> bool:
+    """Return whether the user who made a stack's grant still exists, and could make it again."""
+    if is_stack_account(source.granted_by):
+        return True  # Root on a manager cannot be removed.
+    user = view.get(User, source.granted_by)
+    return (
+        user is not None
+        and source.owner_created_at_ns in (0, user.created_at_ns)
+        and source.owner == f"{user.role.value} {user.id}"
+        and user.covers(source.id)
+    )
+
+
+def find_user(view: View, name: str) -> User | None:
     """Return a user with their current permissions, or None if they have been removed.
 
-    With `only_stack`, the result is a deployer of that stack, or None if the user cannot change it.
+    A followed stack is a deployer of only that stack, with the ID and the limits of its account.
+    When it stops following, it keeps these permissions only if it has its own account.
     """
-    user = view.get(User, name)
-    if user is None and name == ROOT_USER:
-        user = User(id=name, role=UserRole.DEPLOYER)
-    if user is None or not only_stack:
+    if not (stack := followed_stack(name)):
+        return view.get(User, name)
+    if (source := view.get(GitSource, stack)) is None:
+        return view.get(User, name)
+    return _as_deployer(view, source.account, stack) if is_granted(view, source) else None
+
+
+def _as_deployer(view: View, account: str, stack: str) -> User | None:
+    user = find_account(view, account)
+    return user and replace(user, role=UserRole.DEPLOYER, stacks=(stack,))
+
+
+def find_caller(view: View, caller: Caller) -> User | None:
+    """Like `find_user`, but a followed stack can call as an admin while it has that grant."""
+    name, delegation = caller.identity.name, caller.delegation
+    if not (stack := followed_stack(name)):
+        return view.get(User, name)
+    if delegation is not None and delegation.planned_account:
+        user, is_privileged = _as_deployer(view, delegation.planned_account, stack), True
+    else:
+        source = view.get(GitSource, stack)
+        user, is_privileged = find_user(view, name), source is not None and source.is_privileged
+    if user is None or caller.identity.role is not Role.ADMIN:
         return user
-    if user.role is UserRole.VIEWER or not user.covers(only_stack):
-        return None
-    return replace(user, role=UserRole.DEPLOYER, stacks=(only_stack,))
+    return replace(user, role=UserRole.ADMIN) if is_privileged else None
 
 
 def identify_user(view: View, principal: Principal) -> Principal:
     """Return a principal that does not apply to a later user with the same name."""
-    user = None if principal.user == ROOT_USER else view.get(User, principal.user)
+    user = None if is_stack_account(principal.user) else view.get(User, principal.user)
     return principal if user is None else replace(principal, user_created_at_ns=user.created_at_ns)
 
 
-def is_removed(view: View, principal: Principal) -> bool:
-    """Return whether a principal's user has been removed, even if the name is in use again."""
-    if not principal.user:
-        return False
-    user = find_user(view, principal.user)
-    return user is None or principal.user_created_at_ns not in (0, user.created_at_ns)
+def find_author(view: View, principal: Principal) -> User | None:
+    """Like `find_user`, but return None if a principal's name now belongs to another user."""
+    user = find_user(view, principal.name)
+    if user is None or followed_stack(principal.name):
+        return user
+    return user if principal.user_created_at_ns in (0, user.created_at_ns) else None
 
 
-def delegate(author: str | Principal, delegation: Delegation) -> Caller:
-    """Return the caller of an unattended change. A limit that `author` already has is kept."""
-    principal = principal_of(author) if isinstance(author, str) else author
-    if principal.only_stack:
-        delegation = replace(delegation, stack=principal.only_stack, is_privileged=False)
-    role = Role.ADMIN if principal.is_admin and delegation.is_privileged else Role.DEPLOYER
+def describe_removal(role: Role, name: str) -> str:
+    """Explain why the leader can no longer act for an author."""
+    if stack := followed_stack(name):
+        return f"the grant of stack {stack} has been removed or reduced"
+    return f"{role.value} {name} has been removed"
+
+
+def delegate(principal: Principal, delegation: Delegation) -> Caller:
+    """Return the caller of an unattended change."""
     if principal.is_admin and not principal.user:
-        author = LOCAL if role is Role.ADMIN else f"{role.value} {ROOT_USER}"
-        return _build_caller(*split_author(author)[:2], delegation)
-    return _build_caller(role.value, principal.user, delegation)
+        return _build_caller(*split_author(LOCAL)[:2], delegation)
+    role = Role.ADMIN if principal.is_admin else Role.DEPLOYER
+    return _build_caller(role.value, principal.name, delegation)
 
 
 def _build_caller(role: str, name: str, delegation: Delegation | None) -> Caller:

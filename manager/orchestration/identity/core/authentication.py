@@ -15,7 +15,7 @@ from skep.domain.rows.users import User
 from skep.errors import CallError, Code
 from skep.identity.certificates import read_caller
 from skep.manager.database.raft.core.members import Members
-from skep.manager.database.store.core.authors import find_user
+from skep.manager.database.store.core.authors import describe_removal, find_caller
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.identity.core import rotation
 from skep.manager.orchestration.identity.core.joining import raft_id_of
@@ -77,10 +77,10 @@ def delegation_error(view: View, caller: Caller) -> str:
     role, name = caller.identity.role, caller.identity.name
     if role is Role.MANAGER:
         return ""
-    user = find_user(view, name, caller.only_stack)
+    user = find_caller(view, caller)
     if user is not None and user.role.certificate_role is role:
         return ""
-    return f"user {name!r} has been removed, or no longer has the same permissions"
+    return describe_removal(role, name)
 
 
 _INVALID_TOKEN = "this join token is no longer valid; use the current token"

@@ -13,7 +13,7 @@ from skep.domain.options.confinement import find_unsafe_mount
 from skep.domain.options.templates import may_expand_to
 from skep.domain.principal import ADMIN_ONLY, DataRestriction, merge_restrictions
 from skep.domain.rows.objects import Service, Volume
-from skep.manager.database.store.core.authors import find_user
+from skep.manager.database.store.core.authors import find_author
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.principals import is_in_preview, revision_principal
 from skep.manager.orchestration.services.revisions import (
@@ -98,7 +98,7 @@ def may_receive(view: View, service: Service, restriction: DataRestriction) -> b
     numbers = {service.task_revision, *(task.revision for task in tasks if task.is_wanted)}
     for number in numbers | list_fallback_revisions(view, service):
         principal = revision_principal(view, latest_revision(view, service.id, number))
-        user = find_user(view, principal.user, principal.only_stack)
+        user = find_author(view, principal)
         if not (principal.is_admin or (user is not None and restriction.allows(user.covers))):
             return False
     return True

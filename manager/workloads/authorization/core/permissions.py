@@ -36,7 +36,7 @@ from skep.domain.spec.service import PROCESS, ServiceSpec, StackSpec
 from skep.errors import CallError
 from skep.explain.text import short_id
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import find_user
+from skep.manager.database.store.core.authors import find_caller
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.identity import permissions
@@ -77,7 +77,7 @@ def limited_user(view: View, caller: Caller | None) -> User | None:
     """
     if caller is None or not caller.identity.role.is_limited:
         return None
-    user = find_user(view, caller.identity.name, caller.only_stack)
+    user = find_caller(view, caller)
     if user is None:
         raise denied(f"user {caller.identity.name!r} no longer exists")
     return user

@@ -36,7 +36,7 @@ from skep.domain.rows.users import User
 from skep.domain.spec.service import NAMESPACE
 from skep.domain.spec.storage import Mount
 from skep.domain.tasktext import PLACEHOLDER, TaskText, drop_task_text
-from skep.manager.database.store.core.authors import find_user
+from skep.manager.database.store.core.authors import find_caller
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.authorization.core.locks import Locks
@@ -126,7 +126,7 @@ class Redactor:
         self.scope: Hashable = None
         """None if nothing is hidden. Callers with equal scopes see the same data."""
         if caller is not None and caller.identity.role.is_limited:
-            self._user = find_user(view, caller.identity.name, caller.only_stack)
+            self._user = find_caller(view, caller)
             if caller.identity.role is not Role.DEPLOYER:
                 self._granted = Access.LOGS
             stacks = None if self._user is None else self._user.stacks

@@ -12,7 +12,7 @@ from skep.domain.principal import Principal
 from skep.domain.rows.objects import Revision, Service
 from skep.domain.rows.users import UserRole
 from skep.errors import CallError
-from skep.manager.database.store.core.authors import find_user
+from skep.manager.database.store.core.authors import find_author
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.group_rules import list_partners
 from skep.manager.workloads.authorization.core.hosts import check_restored_hosts
@@ -48,7 +48,7 @@ def check_restored(view: View, old: Service | None, new: Service, author: Princi
     if author.is_admin:
         return
     owners = Owners(view)
-    stack, user = owners.stack_of(new) or "", find_user(view, author.user, author.only_stack)
+    stack, user = owners.stack_of(new) or "", find_author(view, author)
     if user is None or user.role is UserRole.VIEWER or not user.covers(stack):
         # Rollbacks must keep working after a user has been removed or restricted.
         user = stack_deployer(stack)

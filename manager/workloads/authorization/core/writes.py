@@ -22,7 +22,7 @@ from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError, Code, Rejected
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core import rejections
-from skep.manager.database.store.core.authors import UNKNOWN_USER, find_user
+from skep.manager.database.store.core.authors import UNKNOWN_USER, describe_removal, find_caller
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.oneoffs import find_origin
@@ -155,9 +155,9 @@ def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
     role, name = caller.identity.role, caller.identity.name
     if name == UNKNOWN_USER:
         return stack_deployer(stack.name)
-    user = find_user(view, name, caller.only_stack)
+    user = find_caller(view, caller)
     if role.is_user and (user is None or user.role.certificate_role is not role):
-        raise CallError(Code.PERMISSION_DENIED, f"{role.value} {name} has been removed")
+        raise CallError(Code.PERMISSION_DENIED, describe_removal(role, name))
     return user if role.is_limited else None
 
 

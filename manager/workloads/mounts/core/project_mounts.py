@@ -27,7 +27,7 @@ from skep.domain.options.option import with_value
 from skep.domain.project import below, contains, display, lineage, volume_name
 from skep.domain.rows.objects import Config, Secret, Service, Volume
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.users import ROOT_USER, User, UserRole
+from skep.domain.rows.users import User, UserRole, is_stack_account
 from skep.domain.secret_variables import mounted_secrets
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import BIND, LocalPath, LocalPathState, Mount, MountKind, ProjectMount
@@ -259,7 +259,7 @@ def check_read_only_paths(
     mounts = [(spec.name, mount) for spec in specs for mount in spec.task.run.mounts]
     written = {mount.source for _, mount in mounts if not mount.is_read_only}
     has_deployers = any(
-        user.role is UserRole.DEPLOYER and user.id != ROOT_USER and user.covers(stack.name)
+        user.role is UserRole.DEPLOYER and not is_stack_account(user.id) and user.covers(stack.name)
         for user in tx.all(User)
     )
     for name, mount in mounts:

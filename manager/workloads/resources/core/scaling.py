@@ -12,7 +12,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.rows.users import User
 from skep.errors import CallError
-from skep.manager.database.store.core.authors import find_user
+from skep.manager.database.store.core.authors import find_account
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.group_rules import list_partners, scale_partners
 from skep.manager.orchestration.services.scaling import scale
@@ -73,7 +73,7 @@ def _fit_quota(tx: Transaction, service: Service, replicas: int, check: Check) -
     current, min_replicas = service.spec.replicas, service.spec.autoscale.min_replicas
     if replicas <= current or not service.owner:
         return replicas, ""
-    user = find_user(tx, service.owner)
+    user = find_account(tx, service.owner)
     if user is None:
         # Removing a user must neither lift the quota nor keep a sleeping service from waking.
         reason = f"its deployer, {service.owner}, has been removed; deploy it as another user"

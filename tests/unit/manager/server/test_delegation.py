@@ -1,4 +1,4 @@
-"""Unattended changes have at most the permissions of the user who delegated them."""
+"""Unattended changes have the current permissions of their user, or of their stack's grant."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from skep.domain.base import replace
 from skep.domain.identity import Delegation
 from skep.domain.messages.control import RemoveRequest, ResolveImage
 from skep.domain.principal import Principal
+from skep.domain.rows.git import GitSource, GitSpec
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.users import (
@@ -29,8 +30,8 @@ from skep.manager.workloads.authorization.core.permissions import limited_user
 from tests.unit.manager.api.control.deployers import spec
 from tests.unit.manager.server.stage import USERS_SERVICE, Stage, running_manager
 
-LIMITED = Delegation(action="Unattended", stack="shop")
-PRIVILEGED = replace(LIMITED, is_privileged=True)
+UNATTENDED = Delegation(action="Unattended", stack="shop")
+STACK = Principal(user="stack:shop")
 HOST_ROOT = (Mount(kind=MountKind.BIND, source="/etc", target="/host"),)
 
 
@@ -49,26 +50,31 @@ async def deploy(cluster: client.Cluster, stack: str = "shop", **run: object) ->
     )
 
 
-def test_admin_delegates_only_a_deployers_permissions_by_default(tmp_path: Path) -> None:
+async def grant(stage: Stage, owner: str, *, is_privileged: bool = False) -> None:
+    source = GitSource(id="shop", spec=GitSpec(url=""), owner=owner, paused_by="test")
+    source = replace(source, is_privileged=is_privileged)
+    await stage.node.store.update(
+        lambda tx: tx.update(source) if tx.get(GitSource, "shop") else tx.create(source)
+    )
+
+
+@pytest.mark.parametrize("owner", ["admin admin", "manager n1"])
+def test_stack_has_only_its_grant(tmp_path: Path, owner: str) -> None:
     async def script(stage: Stage) -> None:
-        connect = stage.node.connect_for
+        limited = stage.node.connect_for(STACK, UNATTENDED)
+        privileged = stage.node.connect_for(replace(STACK, is_admin=True), UNATTENDED)
+        with pytest.raises(client.PermissionDenied, match="grant of stack shop"):
+            await deploy(limited)
+        await grant(stage, owner)
+        await deploy(limited)
         with pytest.raises(client.PermissionDenied, match="only admins"):
-            await deploy(connect("admin admin", LIMITED), mounts=HOST_ROOT)
+            await deploy(limited, mounts=HOST_ROOT)
         with pytest.raises(client.PermissionDenied, match="limited to the stacks shop"):
-            await deploy(connect("admin admin", LIMITED), "bank")
-        await deploy(connect("admin admin", PRIVILEGED), mounts=HOST_ROOT)
-
-    run(tmp_path, script)
-
-
-def test_root_on_a_manager_delegates_a_deployers_permissions(tmp_path: Path) -> None:
-    async def script(stage: Stage) -> None:
-        cluster = stage.node.connect_for("manager n1", LIMITED)
-        await deploy(cluster)
-        with pytest.raises(client.PermissionDenied, match="only admins"):
-            await deploy(cluster, mounts=HOST_ROOT)
-        with pytest.raises(client.PermissionDenied, match="limited to the stacks shop"):
-            await deploy(cluster, "bank")
+            await deploy(limited, "bank")
+        with pytest.raises(client.PermissionDenied, match="grant of stack shop"):
+            await deploy(privileged, mounts=HOST_ROOT)
+        await grant(stage, owner, is_privileged=True)
+        await deploy(privileged, mounts=HOST_ROOT)
 
     run(tmp_path, script)
 
@@ -78,22 +84,25 @@ def test_limit_outlives_the_call(tmp_path: Path) -> None:
     async def script(stage: Stage) -> None:
         connect, tables = stage.node.connect_for, stage.node.store.tables
         await stage.user("anna", UserRole.DEPLOYER, "shop", "bank")
-        bank = connect("deployer anna", replace(LIMITED, stack="bank"))
-        await deploy(bank, "bank")
-        await bank.secrets.create(SecretSpec(name="bank_key", data=b"1"), stack="bank")
-        await deploy(connect("deployer anna", LIMITED))
+        anna = connect(Principal(user="anna"), UNATTENDED)
+        await deploy(anna, "bank")
+        await anna.secrets.create(SecretSpec(name="bank_key", data=b"1"), stack="bank")
+        await grant(stage, "deployer anna")
+        await deploy(connect(STACK, UNATTENDED))
 
         (_, release), (_, revision) = tables.all(StackRevision), tables.all(Revision)
-        later = Transaction(tables, 0)
-        user = limited_user(later, act_for(later, release.author))
-        assert user is not None
-        assert (user.id, user.stacks, author_of(later)) == ("anna", ("shop",), release.author)
-        assert revision.principal == Principal(user="anna", only_stack="shop")
+        assert revision.principal == STACK
+        # The second form of each record is that of 0.4.0.
+        for author in (release.author, "deployer anna (Unattended limited to shop)"):
+            later = Transaction(tables, 0)
+            user = limited_user(later, act_for(later, author))
+            assert user is not None
+            assert (user.id, user.stacks, author_of(later)) == ("anna", ("shop",), release.author)
         borrowed = (FileReference(name="bank_key"),)
-        for author in (release.author, revision.principal):
+        for principal in (STACK, Principal(user="anna", only_stack="shop")):
             with pytest.raises(client.PermissionDenied, match="bank_key"):
-                await deploy(connect(author, PRIVILEGED), secrets=borrowed)
-        await deploy(connect("deployer anna", PRIVILEGED), secrets=borrowed)
+                await deploy(connect(principal, UNATTENDED), secrets=borrowed)
+        await deploy(anna, secrets=borrowed)
 
     run(tmp_path, script)
 
@@ -102,7 +111,7 @@ def test_limit_outlives_the_call(tmp_path: Path) -> None:
 def test_changes_are_audited_and_end_with_the_user(tmp_path: Path) -> None:
     async def script(stage: Stage) -> None:
         await stage.user("anna", UserRole.DEPLOYER, "shop")
-        cluster = stage.node.connect_for("deployer anna", LIMITED)
+        cluster = stage.node.connect_for(Principal(user="anna"), UNATTENDED)
         await deploy(cluster)
         method = f"{USERS_SERVICE}/ListAuditEntries"
         data = await stage.call(stage.admin, method, ListAuditEntriesRequest())

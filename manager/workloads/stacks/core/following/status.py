@@ -9,7 +9,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
-from skep.manager.database.store.core.authors import find_user, is_removed, principal_of
+from skep.manager.database.store.core.authors import is_granted
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.pause import is_cluster_paused
 from skep.manager.workloads.resources.core.stack_revisions import (
@@ -44,7 +44,8 @@ def evaluate_source(
     settings = view.get(BackupSettings, SETTINGS_ID)
     since_ns = max(elected_at_ns, 0 if settings is None else settings.updated_at_ns)
     status = (
-        find_pause(source, is_awaiting_resume=is_awaiting_resume(view))
+        find_grant_problem(view, source)
+        or find_pause(source, is_awaiting_resume=is_awaiting_resume(view))
         or find_poll_problem(view, source, now_ns, since_ns)
         or find_commit_problem(source)
         or _evaluate_release(source, outcome)
@@ -77,8 +78,8 @@ def find_poll_problem(
 
     The time before `since_ns`, in which the leader could not poll, does not make a poll overdue.
     """
-    if error := find_owner_problem(view, source) or source.poll_error:
-        return GitStatus(state=GitState.POLL_FAILED, message=error)
+    if source.poll_error:
+        return GitStatus(state=GitState.POLL_FAILED, message=source.poll_error)
     is_requested = source.attempt is None or source.attempt.generation != source.generation
     last_at_ns = source.updated_at_ns if is_requested else source.polled_at_ns
     if is_overdue(max(last_at_ns or 0, since_ns), now_ns):
@@ -95,19 +96,15 @@ def is_overdue(polled_at_ns: int | None, now_ns: int) -> bool:
     return now_ns - (polled_at_ns or 0) > OVERDUE_AFTER_NS
 
 
-def find_owner_problem(view: View, source: GitSource) -> str:
-    """Return why nothing can be deployed on behalf of a source's owner, or ""."""
-    owner = replace(principal_of(source.owner), user_created_at_ns=source.owner_created_at_ns)
-    if not owner.user:
-        return ""
-    user = find_user(view, owner.user)
-    is_same = user is not None and user.role.certificate_role.is_limited != owner.is_admin
-    if is_same and not is_removed(view, owner) and find_user(view, owner.user, source.id):
-        return ""
-    return (
-        f"{source.owner} has been removed, or can no longer deploy this stack; to take it over: "
-        f"{follow_command(source)}"
+def find_grant_problem(view: View, source: GitSource) -> GitStatus | None:
+    """Return the status of a source if its grant has ended with the user who made it."""
+    if is_granted(view, source):
+        return None
+    message = (
+        f"paused because {source.owner} has been removed, or can no longer deploy this stack; to "
+        f"confirm its deploys as an admin: {follow_command(source)}"
     )
+    return GitStatus(state=GitState.PAUSED, message=message)
 
 
 def find_commit_problem(source: GitSource) -> GitStatus | None:

@@ -39,6 +39,8 @@ def iterate_views(
             deployed_commit=printable(_find_deployed_commit(view, source, status)),
             head=printable(source.head),
             polled_at_ns=source.polled_at_ns,
+            is_privileged=source.is_privileged,
+            grant=source.describe_grant(),
         )
 
 

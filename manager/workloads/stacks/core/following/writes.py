@@ -30,14 +30,14 @@ from skep.domain.rows.git import (
 from skep.domain.rows.objects import Config, Object, Secret, Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import RevisionOutcome
+from skep.domain.rows.users import User
 from skep.domain.tasktext import Text, quote
 from skep.manager.database.rpc.errors import failed_precondition
-from skep.manager.database.store.core.authors import author_of
+from skep.manager.database.store.core.authors import author_of, is_granted
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.resources.core.files import remove_unused
 from skep.manager.workloads.stacks.core.following.status import (
     find_outcome,
-    find_owner_problem,
     follow_command,
     is_awaiting_resume,
 )
@@ -65,6 +65,9 @@ def apply_rules(tx: Transaction, request: Struct, response: A) -> A:
     for old, new in tuple(tx.rows()):
         if isinstance(old, GitSource) and new is None:
             discard_pending(tx, old.id)
+            if not old.has_own_quota and tx.get(User, old.principal.user) is not None:
+                # Otherwise, what a deployer's commits have defined would get the stack's limits.
+                tx.remove(User, old.principal.user)
             notes.append(f"note: stack {old.id} no longer follows its repository")
         elif isinstance(old, StackKeys) and new is None and old.age_identity:
             notes.append(f"note: removed the age key of stack {old.id}, {old.age_recipient}")
@@ -114,7 +117,7 @@ def _record_step(tx: Transaction, name: str, request: Struct, response: Struct) 
 def _is_wanted(tx: Transaction, source: GitSource, pending: PendingDeploy, request: Struct) -> bool:
     if isinstance(request, DeployStackRequest) and request.git_commit != pending.commit:
         return False
-    is_active = not (source.paused_by or is_awaiting_resume(tx) or find_owner_problem(tx, source))
+    is_active = is_granted(tx, source) and not (source.paused_by or is_awaiting_resume(tx))
     return is_active and pending.generation == source.generation
 
 

@@ -365,7 +365,7 @@ def test_removed_or_demoted_owner_stops_deploys(shop: Following) -> None:
         else:
             shop.cluster.put(user)
         shop.push(compose("v2"))
-        assert "deployer anna has been removed" in shop.wait_for("poll_failed")
+        assert "deployer anna has been removed" in shop.wait_for("paused")
     assert (shop.version, shop.git.reads) == ("v1", reads)
 
 
@@ -390,7 +390,7 @@ def test_other_unattended_deploys_neither_pause_nor_hide_a_failure(shop: Followi
     shop.wait_for("failed")
     cluster = shop.cluster
     updater = cluster.leader.connect_for(
-        "admin admin", Delegation(action="OtherUpdate", stack="shop")
+        shop.source.principal, Delegation(action="OtherUpdate", stack="shop")
     )
     for number in range(REVISION_HISTORY_LIMIT + 1):
         spec = replace(cluster.stack("shop").spec, watch_ns=number)

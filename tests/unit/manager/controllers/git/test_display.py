@@ -13,6 +13,7 @@ from skep.api import codec
 from skep.domain.base import replace
 from skep.domain.identity import Delegation
 from skep.domain.messages.git import ListGitSourcesResponse
+from skep.domain.principal import Principal
 from skep.domain.rows.git import GitState, GitView
 from skep.domain.rows.users import User, UserRole
 from skep.explain.releases import format_author
@@ -50,12 +51,12 @@ def test_commands_show_the_commit_and_the_poll(shop: Following, shell: Shell) ->
     assert columns(run(shell, "stack ls").splitlines()[0])[-1] == "EXPIRES"
     commit = shop.start()
     header, _, row = run(shell, "stack ls").splitlines()
-    assert columns(header)[-4:] == ["REFERENCE", "COMMIT", "POLLED", "GIT"]
-    assert re.search(rf"main +{commit[:7]} +.* ago +Following$", row)
+    assert columns(header)[-5:] == ["REFERENCE", "COMMIT", "GRANT", "POLLED", "GIT"]
+    assert re.search(rf"main +{commit[:7]} +deployer +.* ago +Following$", row)
     assert shell.rows("stack ls")[0]["git"] is None
     for line in ("history -p shop", "why -p shop", "ps -p shop", "stack ps shop"):
         assert f"deployed commit: {commit[:7]}; last successful poll: " in run(shell, line)
-    assert "admin via Git" in run(shell, "history -p shop")
+    assert "stack:shop via Git" in run(shell, "history -p shop")
     assert "shop" not in run(shell, "cluster status") + run(shell, "ps -p bank")
     unchanged = shop.push(compose(), README="text")
     assert read_git(shell)["deployed_commit"] == unchanged
@@ -154,7 +155,7 @@ def test_errors_are_printable_and_redacted(shop: Following) -> None:
         (User(id="viewer", role=UserRole.VIEWER), "[redacted]"),
     ):
         cluster.write(lambda tx, user=user: tx.create(user))  # type: ignore[misc]
-        caller = delegate(f"deployer {user.id}", Delegation(action="Read", stack="shop"))
+        caller = delegate(Principal(user=user.id), Delegation(action="Read", stack="shop"))
         identity = replace(caller.identity, role=user.role.certificate_role)
         redactor = Redactor(cluster.tables, replace(caller, identity=identity, delegation=None))
         data = codec.encode(redactor.apply(ListGitSourcesResponse(views=views)))

@@ -8,9 +8,9 @@ from skep.domain.base import SECOND_NS, ClusterId
 from skep.domain.rows.objects import Revision
 from skep.domain.rows.users import User, UserRole
 from skep.manager.cluster.leader.client import LeaderClient
+from skep.manager.database.store.core.authors import is_granted
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.restore import build_restored_database
-from skep.manager.workloads.stacks.core.following.status import find_owner_problem
 from tests.support.inprocess.agents import Exit
 from tests.support.inprocess.shell import Shell
 from tests.unit.manager.controllers.git.following import Following, compose
@@ -130,22 +130,25 @@ def test_new_user_with_the_same_name_inherits_nothing(shop: Following, is_follow
     assert "has been removed" in str(shop.cluster.service("shop_web").auto_update)
     if is_following:
         shop.push(updated("v2"))
-        assert "has been removed" in shop.wait_for("poll_failed")
+        assert "has been removed" in shop.wait_for("paused")
         assert shop.version == "v1"
+        assert shop.shell.skep(command) != 0
+        assert "ask an admin to confirm it" in shop.shell.err
+        shop.cluster.act_as("admin")
     assert shop.shell.skep(command) == 0, shop.shell.err
     assert move_tag(shop)
 
 
 def test_restore_keeps_the_first_admin(shop: Following) -> None:
-    assert shop.shell.skep("user limit admin --ports-add 80") == 0
+    assert shop.shell.skep("user limit stack:shop --ports-add 80") == 0
     shop.git.push({"compose.yaml": updated()})
     assert shop.shell.skep("stack follow shop https://git.example.com/shop -y") == 0
     old = Database()
     for row in (*shop.cluster.all(User), shop.source):
         old.tables.put(row)
     tables = build_restored_database(old, ClusterId("new"), 0, shop.cluster.wall_ns()).tables
-    assert not find_owner_problem(tables, shop.source)
-    assert [user.ports for user in tables.all(User)] == ["80,1024-65535"]
+    assert is_granted(tables, shop.source)
+    assert {user.id: user.ports for user in tables.all(User)}["stack:shop"] == "80,1024-65535"
 
 
 def test_update_waits_until_a_revert_is_ruled_out(
@@ -159,3 +162,11 @@ def test_update_waits_until_a_revert_is_ruled_out(
     assert not move_tag(shop)
     is_waiting = False
     shop.cluster.wait_until(lambda: get_digest(shop) != digest, 5)
+
+
+@pytest.mark.parametrize("flags", ["", "--privileged"])
+def test_unfollowing_ends_only_a_privileged_grant(shop: Following, flags: str) -> None:
+    shop.git.push({"compose.yaml": updated()})
+    assert shop.shell.skep(f"stack follow shop https://git.example.com/shop -y {flags}") == 0
+    assert shop.shell.skep("stack unfollow shop") == 0
+    assert move_tag(shop) == (not flags)
