@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import gc
 import logging
 import random
 import resource
 import sys
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
@@ -27,6 +29,7 @@ from skep.domain.address import (
     format_address,
     is_loopback,
     parse_address,
+    select_private_hosts,
 )
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.checks.service import check_address_pools
@@ -58,6 +61,7 @@ from skep.manager.server.adapters.addresses import (
 )
 from skep.manager.server.adapters.authority import read_bootstrap_ca, watch_ca
 from skep.manager.server.adapters.metrics import database_bytes
+from skep.manager.server.adapters.public_listeners import Hosts, follow_setting
 from skep.manager.server.adapters.renewal import run_certificate_renewal
 from skep.manager.server.node import ManagerNode
 from skep.rpc.datagrams import UdpSockets
@@ -227,8 +231,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
         "identity/key", serve_key(credentials.directory, lambda: credentials.tls_material.key)
     )
     await node.start()
-    docker_api = _serve_docker_api(extra, node, config, credentials)
-    web_uis = _serve_web_ui(extra, node, config, credentials)
+    http = env.spawn("http", _serve_http(extra.env, node, config, credentials))
     renewal = run_certificate_renewal(env, node.store, credentials, node.address)
     env.spawn("identity/renewal", renewal)
     metrics.register(node)
@@ -245,9 +248,8 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     code = await exit_code
     try:
         async with asyncio.timeout(STOP_DEADLINE_S):
-            for web_ui in web_uis:
-                await web_ui.close()
-            await docker_api.close()
+            http.cancel()
+            await asyncio.wait((http,))
             await node.stop()
     except TimeoutError:
         log.warning("manager=%s did not stop in time", config.name)
@@ -276,62 +278,65 @@ def _serve_metrics(extra: ExtraAddresses, address: str, credentials: Credentials
         extra.bind(parse_address(address)[1], bind)
 
 
-def _serve_docker_api(
-    extra: ExtraAddresses, node: ManagerNode, config: ConfigFile, credentials: Credentials
-) -> HttpServer:
-    """Serve the Docker Engine API on a Unix socket and over TLS.
+async def _serve_http(
+    env: Env, node: ManagerNode, config: ConfigFile, credentials: Credentials
+) -> None:
+    """Serve the Docker Engine API and the web UI until canceled.
 
-    If the port is in use, log a warning and continue, because the manager's other work is more
-    important.
+    A port that is in use causes only a warning, because the manager's other work is more important.
     """
-    env = extra.env
     node.gateway.enable_logins(attempt_login)
-    server = HttpServer(env, node.gateway.serve, credentials.identity)
-    path = Path(config.data_dir) / DOCKER_SOCKET
-    advertised = parse_address(config.control)[0]
-    tls = ServerCertificate(env, node.store, credentials, _hosts(config))
-    listening = (config.listen or advertised, DOCKER_PORT)
+    local = HttpServer(env, node.gateway.serve, credentials.identity)
     try:
-        server.listen_unix(path)
-        server.listen_tls(listening, tls.context())
+        local.listen_unix(Path(config.data_dir) / DOCKER_SOCKET)
     except OSError as error:
-        log.warning("docker-api=%s failed to listen why=%s", format_address(listening), error)
+        log.warning("docker-api=%s failed to listen why=%s", DOCKER_SOCKET, error)
+    serve = partial(_listen_http, env, node, config, credentials)
+    try:
+        await follow_setting(node.store, *_list_http_hosts(config), serve)
+    finally:
+        await local.close()
 
-    async def bind(address: tuple[str, int]) -> None:
-        server.listen_tls(address, tls.context())
 
-    extra.bind(DOCKER_PORT, bind)
-    return server
-
-
-def _serve_web_ui(
-    extra: ExtraAddresses, node: ManagerNode, config: ConfigFile, credentials: Credentials
-) -> list[WebUiListener]:
-    """Serve the web UI. If the port is in use, log a warning and continue without it."""
-    listener = WebUiListener(node.web_ui_context(credentials.identity), credentials)
-    advertised = parse_address(config.control)[0]
-    listening = (config.listen or advertised, WEB_UI_PORT)
-    tls = None
-    if not is_loopback(advertised):
+@contextlib.asynccontextmanager
+async def _listen_http(
+    env: Env, node: ManagerNode, config: ConfigFile, credentials: Credentials, hosts: Hosts
+) -> AsyncIterator[None]:
+    log.info("web UI and Docker API addresses=%s", ",".join(hosts) or "none")
+    certificate = partial(ServerCertificate, env, node.store, credentials, _hosts(config))
+    docker_api = HttpServer(env, node.gateway.serve, credentials.identity)
+    docker_tls, web_tls, web_hosts = certificate().context(), None, hosts[:1]
+    if not is_loopback(parse_address(config.control)[0]):
         find = CustomCertificates(node.store, credentials).find
-        certificate = ServerCertificate(
-            extra.env, node.store, credentials, _hosts(config), make=browser_context, find=find
-        )
-        tls = certificate.context()
+        web_tls, web_hosts = certificate(make=browser_context, find=find).context(), hosts
+    servers: list[HttpServer | WebUiListener] = [docker_api]
+
+    async def bind_docker_api(address: tuple[str, int]) -> None:
+        docker_api.listen_tls(address, docker_tls)
+
+    async def bind_web_ui(address: tuple[str, int]) -> None:
+        web_ui = WebUiListener(node.web_ui_context(credentials.identity), credentials)
+        web_ui.listen(address, web_tls)
+        servers.append(web_ui)
+
+    bindings = (
+        ExtraAddresses(env, hosts).bind(DOCKER_PORT, bind_docker_api),
+        ExtraAddresses(env, web_hosts).bind(WEB_UI_PORT, bind_web_ui),
+    )
     try:
-        listener.listen(listening, tls)
-    except OSError as error:
-        log.warning("page=%s failed to listen why=%s", format_address(listening), error)
-    listeners = [listener]
+        yield
+    finally:
+        for binding in bindings:
+            binding.cancel()
+        for server in reversed(servers):
+            await server.close()
 
-    async def bind(address: tuple[str, int]) -> None:
-        other = WebUiListener(node.web_ui_context(credentials.identity), credentials)
-        other.listen(address, tls)
-        listeners.append(other)
 
-    if tls is not None:
-        extra.bind(WEB_UI_PORT, bind)
-    return listeners
+def _list_http_hosts(config: ConfigFile) -> tuple[Hosts, Hosts]:
+    """Return all addresses that the manager binds, and the addresses that are not exposed."""
+    advertised = parse_address(config.control)[0]
+    listening, others = config.listen or advertised, config.also_listen
+    return (listening, *others), select_private_hosts(advertised, listening, others)
 
 
 def _hosts(config: ConfigFile) -> tuple[str, ...]:
@@ -364,6 +369,7 @@ async def _wait_for_unlock(
 
 
 def _manager_config(config: ConfigFile) -> ManagerConfig:
+    all_hosts, private_hosts = _list_http_hosts(config)
     return ManagerConfig(
         cluster_id=ClusterId(config.cluster_id),
         node_id=NodeId(config.node_id),
@@ -371,6 +377,7 @@ def _manager_config(config: ConfigFile) -> ManagerConfig:
         raft_id=config.raft_id,
         initial_members=initial_members(config),
         listen=config.listen,
+        has_public_address=all_hosts != private_hosts,
         cluster_name="" if config.is_local else config.name,
         address_pools=config.address_pools,
         initial_routes=config.initial_routes,

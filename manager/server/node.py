@@ -278,6 +278,7 @@ class ManagerNode:
             note,
             release=config.release,
             is_local=config.is_local,
+            has_public_address=config.has_public_address,
         )
         others = {
             **managers.handlers(),

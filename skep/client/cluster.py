@@ -337,6 +337,7 @@ class Cluster:
         ingress_subnet: str | None = None,
         mesh_mtu: int | None = None,
         checks_images: bool | None = None,
+        public_listeners: bool | None = None,
         log_max_age_s: float | None = None,
         log_max_size_bytes: int | None = None,
     ) -> ClusterRow:
@@ -351,6 +352,8 @@ class Cluster:
                 uses. This closes the connections to published ports. Tasks keep running.
             mesh_mtu: The MTU of a mesh's tunnel, in bytes.
             checks_images: Whether the leader checks registries for newer images.
+            public_listeners: Whether managers serve the web UI and the Docker API on public
+                addresses. Turning this off closes their connections.
             log_max_age_s: How long nodes retain the logs of removed tasks. 0 retains none.
             log_max_size_bytes: The compressed size of the retained logs on each node. 0 retains
                 none. Lowering either limit deletes the logs that exceed it.
@@ -371,6 +374,7 @@ class Cluster:
             ingress_subnet=ingress_subnet,
             mesh_mtu=mesh_mtu,
             checks_images=checks_images,
+            public_listeners=public_listeners,
             log_max_age_ns=None if log_max_age_s is None else int(log_max_age_s * SECOND_NS),
             log_max_size_bytes=log_max_size_bytes,
         )

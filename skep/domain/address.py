@@ -6,7 +6,7 @@ Addresses are always IP literals, so that connecting never waits for a DNS resol
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 from skep.domain.base import ClusterId, Struct
@@ -23,6 +23,10 @@ AGENT_METRICS_PORT, NETPROXY_METRICS_PORT = 7414, 7415
 """The metrics ports of a node's agent and netproxy."""
 WEB_UI_PORT = 7417
 """The port of the web UI, on managers and for a local `skep ui`."""
+PUBLIC_LISTENERS_HINT = (
+    "a manager with a public address listens on this port only after an admin runs 'skep cluster "
+    "update --public-listeners'"
+)
 IMAGES_PORT = 7418
 """The port on which nodes exchange images from the built-in registry."""
 
@@ -127,6 +131,21 @@ def is_public(address: str) -> bool:
     if isinstance(ip, ipaddress.IPv6Address):
         ip = ip.ipv4_mapped or ip
     return not any(ip in ipaddress.ip_network(text) for text in _PRIVATE_NETWORKS.split())
+
+
+def select_private_hosts(advertised: str, listening: str, others: Sequence[str]) -> tuple[str, ...]:
+    """Return the addresses at which a manager can listen without being exposed to the internet.
+
+    Args:
+        advertised: The address that the manager advertises.
+        listening: The address that it binds. A wildcard is replaced by the advertised address.
+        others: Its further addresses.
+    """
+    # A NAT may translate a public IPv4 address to any private address of the machine.
+    if is_public(advertised) or any(":" not in host and is_public(host) for host in others):
+        return ()
+    hosts = (advertised if is_public(listening) else listening, *others)
+    return tuple(host for host in dict.fromkeys(hosts) if not is_public(host))
 
 
 def is_unrestricted(address: str) -> bool:

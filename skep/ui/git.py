@@ -184,6 +184,7 @@ def _describe_webhook(response: FollowStackResponse) -> Result:
         notes=(
             f"stack {source.id} follows {following.describe_source(source.spec)}; its page shows "
             f"when commit {source.confirmed_commit[:12]} is deployed",
+            *filter(None, (response.webhook_warning,)),
             f"to deploy pushes at once, add a webhook for {response.webhook_url} "
             "to the repository, with this secret:",
         ),

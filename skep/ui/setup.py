@@ -19,6 +19,7 @@ _TITLES_AND_PAGES = {
     ChecklistTopic.BACKUPS: ("Verified backups", "/backups"),
     ChecklistTopic.NOTIFICATIONS: ("Notification delivery", "/notifications"),
     ChecklistTopic.ENCRYPTION: ("Encryption", "/networks"),
+    ChecklistTopic.LISTENERS: ("Public listeners", "/nodes"),
     ChecklistTopic.HTTPS: ("HTTPS", "/hosts"),
     ChecklistTopic.DISK: ("Disk space", "/nodes"),
     ChecklistTopic.CREDENTIALS: ("Credentials", "/users"),

@@ -264,6 +264,8 @@ def test_manager_serves_its_second_address(topology: Topology, flags: tuple[str,
     (command,) = re.findall(r"skep (join \S+ \S+)\n", m1.skep("init", "--mesh", *flags, *PATIENT))
     assert command.endswith(f" {SECOND}")
     assert "cannot reach" not in check_succeeds(w1, *command.split())
+    m1.skep("cluster", "update", "--public-listeners")
+    eventually(lambda: ":7417" in m1.configure("ss -tln"), 30.0)
     for port in (7410, 7411, 7413, 7416, 7417):
         topology.client.call(lambda p=port: socket.create_connection((SECOND, p), 5.0)).close()  # type: ignore[misc]
     # The router admits only replies from the address that was dialed.

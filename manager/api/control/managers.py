@@ -77,7 +77,9 @@ class Managers:
         *,
         release: str = "",
         is_local: bool = False,
+        has_public_address: bool = False,
     ) -> None:
+        self._has_public_address = has_public_address
         self._is_local = is_local
         self._note = note
         self._release = release
@@ -212,6 +214,7 @@ class Managers:
             election=election,
             release=self._release,
             disk_problem=raft.stats.disk_problem,
+            has_public_address=self._has_public_address,
         )
 
     # ------------------------------------------------------------------------------- changes

@@ -29,6 +29,8 @@ class ManagerConfig:
     """Raft members with which a new database is initialized, including this manager."""
     listen: str = ""
     """IP address to bind instead of the advertised addresses, if set."""
+    has_public_address: bool = False
+    """Whether the internet may reach an address that the manager binds."""
     cluster_name: str = ""
     """The name to give the cluster if it has none."""
     address_pools: tuple[str, ...] = ()
@@ -60,6 +62,7 @@ def bootstrap_cluster(tx: Transaction, config: ManagerConfig) -> None:
                 subnet_prefix=config.subnet_prefix,
                 mesh_mtu=config.mesh_mtu,
                 initial_routes=config.initial_routes,
+                public_listeners=False,
             )
         )
     cluster = tx.get(Cluster, config.cluster_id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from skep.client.errors import ClientError, PermissionDenied, to_call
-from skep.domain.address import parse_address, web_ui_url
+from skep.domain.address import PUBLIC_LISTENERS_HINT, parse_address, web_ui_url
 from skep.domain.base import pairs, replace
 from skep.domain.identity import current_caller
 from skep.domain.messages.git import (
@@ -19,7 +19,7 @@ from skep.domain.messages.git import (
 )
 from skep.domain.messages.planning import PlanError, PlanStackResponse
 from skep.domain.rows.git import GitSource, StackKeys
-from skep.domain.rows.objects import IdempotencyRecord
+from skep.domain.rows.objects import Cluster, IdempotencyRecord
 from skep.errors import CallError, Code, Rejected
 from skep.manager.cluster.context import ApiContext
 from skep.manager.controllers.git.adapters import age, child
@@ -61,6 +61,11 @@ async def follow_stack(context: ApiContext, request: FollowStackRequest) -> Foll
     response: FollowStackResponse = await context.mutate(requests.store_source, request)
     keys, leader = context.store.tables.get(StackKeys, request.name), context.leader.address
     origin = "" if leader is None else web_ui_url(parse_address(leader)[0])
+    if leader and not any(
+        row.find_web_ui_host((leader,)) for row in context.store.tables.all(Cluster)
+    ):
+        warning = f"the webhook does not work yet: {PUBLIC_LISTENERS_HINT}"
+        response = replace(response, webhook_warning=warning)
     return replace(
         response,
         webhook_url=f"{origin}{WEBHOOK_PATH}{request.name}",

@@ -31,8 +31,10 @@ from skep.discovery.local.home import Home
 from skep.domain.address import (
     DOCKER_PORT,
     DOCKER_SOCKET,
+    PUBLIC_LISTENERS_HINT,
     Address,
     format_address,
+    is_public,
     parse_address,
 )
 from skep.domain.identity import Identity
@@ -167,7 +169,10 @@ def _print_docker_host(options: ContextShowOptions) -> None:
     host = next(filter(_is_listening, hosts), None)
     if host is None:
         tried = ", ".join(map(format_address, hosts))
-        raise Failure(f"cannot connect to a manager's Docker API at {tried}", Exit.UNREACHABLE)
+        hint = f"; {PUBLIC_LISTENERS_HINT}" if any(is_public(ip) for ip, _ in hosts) else ""
+        raise Failure(
+            f"cannot connect to a manager's Docker API at {tried}{hint}", Exit.UNREACHABLE
+        )
     identity = session.access(options).identity
     if (user := expiry.read(identity)) is not None:
         expiry.check(user, identity)

@@ -60,6 +60,8 @@ def follow(options: FollowOptions) -> None:
         output.note(f"stack {source.id} follows {describe_source(source.spec)}")
         output.note(f"optional webhook: {following.webhook_url}")
         output.note(f"webhook secret: {following.webhook_secret}")
+        if following.webhook_warning:
+            output.note(following.webhook_warning)
         if options.detach:
             output.note(f"commit {source.confirmed_commit[:12]} is not deployed yet")
         else:

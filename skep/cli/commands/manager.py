@@ -19,6 +19,7 @@ from skep.cli.views import manager_status
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.logs import LogRetention
+from skep.domain.rows.objects import Cluster as ClusterRow
 from skep.domain.rows.objects import ProcessPolicy
 from skep.domain.rows.pool import StorageView
 from skep.explain import following
@@ -33,6 +34,7 @@ def update(options: ClusterUpdateOptions) -> None:
     settings = options.processes, options.node_timeout_s, subnet, mtu, options.image_checks
     log_limits = options.log_max_age_s, options.log_max_size
     has_settings = any(setting is not None for setting in (options.name, *settings, *log_limits))
+    has_settings |= options.public_listeners is not None
     has_storage = options.storage or options.storage_node or options.replace_after is not None
     if options.storage is False:
         raise Failure("shared storage cannot be disabled", Exit.USAGE)
@@ -50,10 +52,11 @@ def update(options: ClusterUpdateOptions) -> None:
                 ingress_subnet=subnet,
                 mesh_mtu=mtu,
                 checks_images=options.image_checks,
+                public_listeners=options.public_listeners,
                 log_max_age_s=options.log_max_age_s,
                 log_max_size_bytes=options.log_max_size,
             )
-            _check_name(options, row.name)
+            _check_applied(options, row)
             _print_log_retention(options, row.log_retention)
         if options.storage:
             output.note(SHARED_TRUST)
@@ -79,10 +82,12 @@ def update(options: ClusterUpdateOptions) -> None:
     session.run(options, script)
 
 
-def _check_name(options: ClusterUpdateOptions, name: str) -> None:
-    # A leader that runs 0.4.0 ignores the field.
-    if options.name not in (None, name):
+def _check_applied(options: ClusterUpdateOptions, row: ClusterRow) -> None:
+    # A leader that runs 0.4.0 ignores these fields.
+    if options.name not in (None, row.name):
         raise Failure("the name was not changed; upgrade the managers first", Exit.REFUSED)
+    if options.public_listeners not in (None, row.public_listeners):
+        raise Failure("the listeners were not changed; upgrade the managers first", Exit.REFUSED)
 
 
 def _print_log_retention(options: ClusterUpdateOptions, retention: LogRetention) -> None:

@@ -27,7 +27,13 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.parser.events import UIOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.domain.address import WEB_UI_PORT, is_loopback, parse_address, web_ui_url
+from skep.domain.address import (
+    PUBLIC_LISTENERS_HINT,
+    WEB_UI_PORT,
+    is_loopback,
+    parse_address,
+    web_ui_url,
+)
 from skep.domain.identity import IssuedIdentity
 from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.users import FIRST_ADMIN, UserRole
@@ -74,8 +80,9 @@ class _LocalAccount(Account):
             write_identity(Path(directory), issued, key)
             env, deadline_s = client_env(directory), session.CALL_DEADLINE_S
             async with client.connect(self._addresses, env=env, deadline_s=deadline_s) as cluster:
-                link = await cluster.users.create_login_link()
-                host = parse_address((*(await cluster.info()).managers, *self._addresses)[0])[0]
+                link, info = await cluster.users.create_login_link(), await cluster.info()
+        if not (host := info.cluster.find_web_ui_host(info.managers or self._addresses)):
+            raise ConnectionRefusedError(f"port {WEB_UI_PORT} is closed: {PUBLIC_LISTENERS_HINT}")
         return LoginUrl(f"{web_ui_url(host)}/#login={link.token}", link.lifetime_s)
 
 
@@ -234,9 +241,11 @@ async def print_link(cluster: Cluster, managers: tuple[str, ...], identity: str)
         if fingerprint is not None:
             break
     else:
+        is_allowed = (await cluster.info()).cluster.listens_publicly
+        hint = "" if is_allowed else f"; {PUBLIC_LISTENERS_HINT}"
         raise Failure(
             f"cannot connect to TCP port {WEB_UI_PORT} on {', '.join(hosts)}; open that port to "
-            "this machine, or run 'skep ui', which needs no additional port",
+            f"this machine, or run 'skep ui', which needs no additional port{hint}",
             Exit.UNREACHABLE,
         )
     link = await cluster.users.create_login_link()

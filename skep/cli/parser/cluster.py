@@ -144,6 +144,7 @@ class ClusterUpdateOptions(ClusterOptions):
     mesh_mtu: int | None
     autolock: bool | None
     image_checks: bool | None
+    public_listeners: bool | None
     log_max_age_s: float | None
     log_max_size: int | None
     storage: bool | None
@@ -234,6 +235,8 @@ def _add_feature_flags(update: Parser) -> None:
     update.add_argument("--autolock", action="store_true", default=None, help=text)
     text = "check registries for newer images (default); --image-checks=false disables this"
     update.add_argument("--image-checks", action="store_true", default=None, help=text)
+    text = "serve the web UI and the Docker API on public addresses; =false disables this"
+    update.add_argument("--public-listeners", action="store_true", default=None, help=text)
     text = "enable shared volumes on nodes that have GlusterFS, or change where they are stored"
     update.add_argument("--storage", action="store_true", default=None, help=text)
     text = "with --storage, a node that can store shared volumes; can be repeated (default: all)"

@@ -20,6 +20,7 @@ class ChecklistTopic(enum.Enum):
     DISK = "disk"
     CREDENTIALS = "credentials"
     PORTS = "ports"
+    LISTENERS = "listeners"
 
 
 class ChecklistResult(enum.Enum):

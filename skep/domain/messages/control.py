@@ -70,6 +70,7 @@ class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
     log_max_age_ns: int | None = None
     log_max_size_bytes: int | None = None
     name: str | None = None
+    public_listeners: bool | None = None
 
 
 class GetClusterResponse(Struct, frozen=True, kw_only=True):

@@ -47,6 +47,8 @@ class FollowStackResponse(Struct, frozen=True, kw_only=True):
     """The webhook on the current leader. Every manager serves the same path."""
     webhook_secret: str = ""
     """What the Git server must authenticate with. It only allows requesting a poll."""
+    webhook_warning: str = ""
+    """Why the leader does not serve the webhook, if it does not."""
 
     def __repr__(self) -> str:
         """Return the representation with the secret redacted."""

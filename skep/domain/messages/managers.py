@@ -48,6 +48,8 @@ class ManagerMetrics(Struct, frozen=True, kw_only=True):
     """The Skep version that the manager runs."""
     disk_problem: str = ""
     """A description of the manager's disk problem. If set, the manager accepts no changes."""
+    has_public_address: bool = False
+    """Whether the manager binds a public address, a wildcard, or the target of a NAT."""
 
 
 class ManagerView(Struct, frozen=True, kw_only=True):

@@ -9,7 +9,9 @@ made by a deployer.
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 
+from skep.domain.address import is_public, parse_address
 from skep.domain.base import (
     ConfigId,
     NetworkId,
@@ -136,6 +138,20 @@ class Cluster(Object, frozen=True, kw_only=True):
     log_retention: LogRetention = LogRetention()
     clock_jumps: tuple[ClockJump, ...] = ()
     """The latest jumps of the leader's clock, oldest first."""
+    public_listeners: bool | None = None
+    """Whether managers serve the web UI and the Docker API on public addresses. Absent in a cluster
+    from 0.4.0, where they do until an admin decides.
+    """
+
+    @property
+    def listens_publicly(self) -> bool:
+        """Whether managers serve the web UI and the Docker API on public addresses."""
+        return self.public_listeners is not False
+
+    def find_web_ui_host(self, control_addresses: Iterable[str]) -> str:
+        """Return the IP address of the first manager that serves the web UI, or "" if none does."""
+        hosts = (parse_address(address)[0] for address in control_addresses)
+        return next((host for host in hosts if self.listens_publicly or not is_public(host)), "")
 
     def get_interval_ns(self, kind: str) -> int:
         """Return the interval of a kind of operation, or 0 if it has no schedule."""

@@ -101,7 +101,7 @@ def test_page_has_the_same_items_commands_and_limits() -> None:
 def test_local_cluster_gets_one_line_unless_a_disk_is_full(shell: Shell) -> None:
     assert (shell.skep("cluster status"), shell.err) == (0, "")
     assert shell.out.splitlines()[-1].startswith(
-        "production checklist: 6 of 9 checks passed (local"
+        "production checklist: 7 of 10 checks passed (local"
     )
     describe_node(shell, "w1", disk_warning="/data is 95% full")
     assert shell.skep("cluster status") == 0
@@ -114,7 +114,7 @@ def test_other_clusters_get_every_item_with_its_command(shell: Shell) -> None:
     )
     assert (shell.skep("cluster status"), shell.err) == (0, "")
     assert (
-        "production checklist: 6 of 9 checks passed\n"
+        "production checklist: 7 of 10 checks passed\n"
         "  managers        failed    with 1 voting manager, one failure stops all changes\n"
         "                            run: skep join-token manager\n"
         "  nodes           passed    3 nodes accept tasks\n"
@@ -517,3 +517,23 @@ def test_join_tokens_that_never_expire_are_named_and_kept(shell: Shell) -> None:
     for _ in range(2):
         assert shell.skep(read_items(shell)["credentials"]["command"].removeprefix("skep ")) == 0
     assert check(shell, "credentials").startswith("passed")
+
+
+def test_public_addresses_need_a_mesh(shell: Shell) -> None:
+    assert check(shell, "encryption").startswith("passed")
+    describe_node(shell, "w1", address="203.0.113.7")
+    assert check(shell, "encryption").startswith(
+        "failed: traffic between tasks uses the public address of w1 without a mesh"
+    )
+
+
+def test_upgraded_cluster_is_asked_about_its_public_listeners(shell: Shell) -> None:
+    assert "only on private addresses" in check(shell, "listeners")
+    shell.cluster.put(shell.cluster.all(Cluster)[0], public_listeners=None)
+    assert check(shell, "listeners").startswith("passed: no manager")
+    with mock.patch.object(checklist, "is_public", return_value=True):
+        assert check(shell, "listeners").endswith("(skep cluster update --public-listeners=false)")
+        assert shell.skep("cluster update --public-listeners") == 0, shell.err
+        assert check(shell, "listeners").endswith("of m1, as an admin has requested ()")
+        assert shell.skep("cluster update --public-listeners=false") == 0, shell.err
+        assert "only on private addresses" in check(shell, "listeners")

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from skep.domain import ingress
+from skep.domain.address import is_public, parse_address
 from skep.domain.base import SECOND_NS, lookup
 from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
@@ -244,8 +245,18 @@ def _check_encryption(evidence: Evidence) -> Iterator[_Finding]:
     view = evidence.view
     if any(cluster.mesh_mtu for cluster in view.all(Cluster)):
         yield _passed("the mesh encrypts all traffic between nodes")
-    if sum(node.runs_tasks for node in view.all(Node)) < 2:
-        yield _passed("there is no task traffic between nodes")
+    nodes = [node for node in view.all(Node) if node.runs_tasks]
+    addresses = {node.name: node.description.ip_address for node in nodes}
+    public = sorted(name for name, address in addresses.items() if address and is_public(address))
+    exposure = (
+        f"traffic between tasks uses the public address of {join_names(public)} without a mesh, "
+        "which is the default there for a new or restored cluster"
+        if public
+        else ""
+    )
+    if len(nodes) < 2:
+        note = ", but this cluster has a public address and no mesh" if public else ""
+        yield _passed(f"there is no task traffic between nodes{note}")
     tasks = (task for task in view.all(Task) if not task.is_terminal)
     used = {attachment.network_id for task in tasks for attachment in task.attachments}
     networks = (row for row in view.all(Network) if row.id in used and not row.is_ingress)
@@ -253,11 +264,35 @@ def _check_encryption(evidence: Evidence) -> Iterator[_Finding]:
         (row for row in networks if not row.spec.is_encrypted), key=lambda row: row.name
     ):
         problem = f"tasks use unencrypted networks: {join_names([row.name for row in plain])}"
+        problem = "; ".join(filter(None, (exposure, problem)))
         if plain[0].stack_id is not None:
             yield _failed(f"{problem}; {advise_replacement(plain[0], encrypt=True)}", "skep up")
         advice = f"move the services of {plain[0].name} to a new network"
         yield _failed(f"{problem}; {advice}", "skep network create --opt encrypted NAME")
+    if exposure:
+        problem = f"{exposure}; requests to published ports cross the internet unencrypted"
+        yield _failed(problem, "skep init --restore BACKUP")
     yield _passed("tasks use no unencrypted network, except for published ports")
+
+
+def _check_listeners(evidence: Evidence) -> Iterator[_Finding]:
+    [cluster], subject = evidence.view.all(Cluster), "the web UI and the Docker API"
+    if not cluster.listens_publicly:
+        yield _passed(f"{subject} listen only on private addresses")
+    names = [
+        row.name
+        for row in evidence.raft.managers
+        if (row.metrics and row.metrics.has_public_address)
+        or (row.control_address and is_public(parse_address(row.control_address)[0]))
+    ]
+    if not names:
+        yield _passed("no manager listens on a public address")
+    state = f"{subject} listen on the public address of {join_names(names)}"
+    if cluster.public_listeners is None:
+        advice = "to keep that, for example for webhooks, omit '=false'"
+        problem = f"{state}, which is no longer the default; {advice}"
+        yield _failed(problem, "skep cluster update --public-listeners=false")
+    yield _passed(f"{state}, as an admin has requested")
 
 
 def _check_https(evidence: Evidence) -> Iterator[_Finding]:
@@ -347,6 +382,7 @@ _CHECKS: dict[ChecklistTopic, Callable[[Evidence], Iterator[_Finding]]] = {
     ChecklistTopic.BACKUPS: _check_backups,
     ChecklistTopic.NOTIFICATIONS: _check_notifications,
     ChecklistTopic.ENCRYPTION: _check_encryption,
+    ChecklistTopic.LISTENERS: _check_listeners,
     ChecklistTopic.HTTPS: _check_https,
     ChecklistTopic.DISK: _check_disks,
     ChecklistTopic.CREDENTIALS: _check_credentials,

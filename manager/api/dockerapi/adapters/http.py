@@ -54,6 +54,7 @@ class HttpServer:
         self._local = Caller(identity=local, serial="", expires_at_ns=_FOREVER_NS, address="unix")
         self._idle_sockets: list[socket.socket] = []
         self._servers: list[asyncio.Server] = []
+        self._starting: list[asyncio.Task[None]] = []
         self._runner: web.ServerRunner | None = None
         self._path: Path | None = None
         self._setup_lock = asyncio.Lock()
@@ -92,7 +93,7 @@ class HttpServer:
         def on_connection() -> None:
             loop.remove_reader(sock)
             self._idle_sockets.remove(sock)
-            self._env.spawn("gateway/http", self._serve(sock, context))
+            self._starting.append(self._env.spawn("gateway/http", self._serve(sock, context)))
 
         loop.add_reader(sock, on_connection)
 
@@ -128,6 +129,8 @@ class HttpServer:
             loop.remove_reader(sock)
             sock.close()
         self._idle_sockets.clear()
+        if self._starting:
+            await asyncio.wait(self._starting)
         for server in self._servers:
             server.close()
         if self._runner is not None:

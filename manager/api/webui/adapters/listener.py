@@ -34,6 +34,7 @@ class WebUiListener:
         self._context = context
         self._credentials = credentials
         self._idle_socket: socket.socket | None = None
+        self._starting: asyncio.Task[None] | None = None
         self._server: Any = None
 
     def listen(self, address: tuple[str, int], tls: ssl.SSLContext | None) -> int:
@@ -56,7 +57,7 @@ class WebUiListener:
         def on_connection() -> None:
             loop.remove_reader(sock)
             self._idle_socket = None
-            self._context.env.spawn("page", self._serve(sock, tls))
+            self._starting = self._context.env.spawn("page", self._serve(sock, tls))
 
         loop.add_reader(sock, on_connection)
         self._idle_socket = sock
@@ -73,6 +74,8 @@ class WebUiListener:
         if self._idle_socket is not None:
             asyncio.get_running_loop().remove_reader(self._idle_socket)
             self._idle_socket.close()
+        if self._starting is not None:
+            await asyncio.wait((self._starting,))
         if self._server is not None:
             await self._server.close()
 

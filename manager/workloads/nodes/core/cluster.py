@@ -17,6 +17,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Network
 from skep.errors import Rejected, invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
+from skep.manager.database.store.core.features import check_upgraded
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.allocator.core import ingress
@@ -47,6 +48,10 @@ def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
     if request.mesh_mtu is not None:
         _check_mesh_mtu(tx, cluster, request.mesh_mtu)
         cluster = replace(cluster, mesh_mtu=request.mesh_mtu)
+    if request.public_listeners is not None:
+        # A manager that runs 0.4.0 would keep listening.
+        check_upgraded(tx)
+        cluster = replace(cluster, public_listeners=request.public_listeners)
     if request.checks_images is not None:
         cluster = replace(cluster, checks_images=request.checks_images)
     cluster = replace(cluster, log_retention=_update_log_retention(cluster.log_retention, request))
