@@ -28,6 +28,7 @@ from skep.domain.messages.livemetrics import (
     MetricsRequest,
     RouterCounters,
 )
+from skep.domain.port_access import FILTER_ATTRIBUTE
 from skep.domain.rows.nodes import (
     ENCRYPTION_ATTRIBUTE,
     as_unavailable,
@@ -60,7 +61,7 @@ def relay_notes() -> Pairs:
 
 def kernel_notes(modes: Iterable[str], others: Pairs) -> Pairs:
     """Return the node attributes that describe the kernel data plane and its `modes`."""
-    return (*others, (PLANE_NOTE, ", ".join(modes)))
+    return (*others, (FILTER_ATTRIBUTE, "nft"), (PLANE_NOTE, ", ".join(modes)))
 
 
 def add_facts_handler(

@@ -349,6 +349,7 @@ class EndpointWatcher(Actor[Message]):
             address=self._identity.address,
             boot_id=self._identity.boot_id,
             position=self._table.position,
+            obeys_port_access=True,
             has_labels=any(service.router_labels for service in self._table.held.services.values()),
         )
 

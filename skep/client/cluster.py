@@ -340,6 +340,7 @@ class Cluster:
         public_listeners: bool | None = None,
         log_max_age_s: float | None = None,
         log_max_size_bytes: int | None = None,
+        allow_published: str | None = None,
     ) -> ClusterRow:
         """Update the cluster's settings. Omitted settings are unchanged.
 
@@ -357,13 +358,15 @@ class Cluster:
             log_max_age_s: How long nodes retain the logs of removed tasks. 0 retains none.
             log_max_size_bytes: The compressed size of the retained logs on each node. 0 retains
                 none. Lowering either limit deletes the logs that exceed it.
+            allow_published: Who may connect to published ports, besides nodes and tasks: "all",
+                "none", or networks and ports that stay open, such as "203.0.113.0/24,25".
 
         Returns:
             The updated cluster object. Nodes apply network settings in the background.
 
         Raises:
             InvalidArgument: A value is malformed or out of range.
-            FailedPrecondition: The subnet or the MTU would not work on one of the nodes.
+            FailedPrecondition: The subnet, the MTU or the limit would not work on one of the nodes.
             PermissionDenied: The caller is not an admin.
         """
         request = UpdateClusterRequest(
@@ -377,7 +380,11 @@ class Cluster:
             public_listeners=public_listeners,
             log_max_age_ns=None if log_max_age_s is None else int(log_max_age_s * SECOND_NS),
             log_max_size_bytes=log_max_size_bytes,
+            allow_published=allow_published,
         )
+        if allow_published is not None:
+            # A leader that runs 0.4.0 would ignore the field.
+            await self._caller.check_upgraded()
         return await self._caller.call("UpdateCluster", request, ClusterRow)
 
     def watch(

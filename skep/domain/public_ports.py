@@ -12,8 +12,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 from skep.domain import address, ingress
-from skep.domain.address import is_plain_ip, is_public
-from skep.domain.base import lookup
+from skep.domain.address import is_loopback, is_plain_ip, is_public
+from skep.domain.base import lookup, replace
 from skep.domain.host_networks import (
     ADDRESSES_ATTRIBUTE,
     IPV6_ATTRIBUTE,
@@ -22,6 +22,7 @@ from skep.domain.host_networks import (
 )
 from skep.domain.mesh import split_endpoint
 from skep.domain.options.constraints import are_met
+from skep.domain.port_access import FILTER_ATTRIBUTE, PortAccess, merge_networks
 from skep.domain.rows.nodes import Node, parse_overlay_ports
 from skep.domain.spec.service import WILDCARDS, Port, PortMode, Protocol, ServiceSpec
 from skep.domain.updates import KERNEL
@@ -54,6 +55,8 @@ class PublicPort(NamedTuple):
     port: Port
     is_router: bool = False
     """Whether the ingress router listens on the port, which is then not a published one."""
+    is_limited: bool = False
+    """Whether only the clients in the cluster's `PortAccess` may connect."""
 
     @property
     def database(self) -> str:
@@ -63,8 +66,8 @@ class PublicPort(NamedTuple):
 
     @property
     def may_be_accidental(self) -> bool:
-        """Whether this is a database's port, for which nobody has chosen a host address."""
-        return bool(self.database) and not self.port.host_ip
+        """Whether this is a database's port, open to everyone and without a host address."""
+        return bool(self.database) and not (self.port.host_ip or self.is_limited)
 
 
 def list_own_addresses(node: Node) -> tuple[str, ...]:
@@ -95,11 +98,35 @@ def list_public_sockets(node: Node) -> frozenset[str]:
     return frozenset(public)
 
 
+def with_nodes(access: PortAccess, nodes: Iterable[Node]) -> PortAccess:
+    """Return a limit whose sources include the addresses from which the nodes connect."""
+    sources = list(access.sources)
+    for node in nodes:
+        own, mesh = list_own_addresses(node), node.description.mesh
+        # The private addresses of a mesh's node may belong to strangers on another node's network.
+        sources += own if mesh is None else filter(is_public, own)
+        sources += filter(None, [node.description.ip_address] if mesh and mesh.site else ())
+        sources += filter(is_public, list_declared_addresses(node))
+    return replace(access, sources=merge_networks(sources))
+
+
+def list_unfiltered(nodes: Iterable[Node]) -> list[str]:
+    """Return the names of the nodes that other machines can reach, and that cannot limit them."""
+    return sorted(
+        node.name
+        for node in nodes
+        if node.description.has_netproxy
+        and not lookup(node.description.attributes, FILTER_ATTRIBUTE)
+        and not (node.description.ip_address and is_loopback(node.description.ip_address))
+    )
+
+
 class PublicPorts:
     """Finds the ports of services that are open on a public address of some node."""
 
-    def __init__(self, nodes: Iterable[Node]) -> None:
+    def __init__(self, nodes: Iterable[Node], access: PortAccess | None = None) -> None:
         self._nodes = nodes
+        self._access = access
 
     def find(self, spec: ServiceSpec, ports: Sequence[Port] | None = None) -> list[PublicPort]:
         """Return a service's public ports. Pass its allocated `ports` to get their numbers."""
@@ -112,7 +139,7 @@ class PublicPorts:
         # Any node that meets the constraints may get a task later.
         local = {host for n, hosts in self._listening if are_met(constraints, n) for host in hosts}
         public = [
-            PublicPort(spec.name, port)
+            PublicPort(spec.name, port, is_limited=self._is_limited(port))
             for port in ports
             if _is_open(port.host_ip, local if port.mode is PortMode.HOST else everywhere)
         ]
@@ -129,6 +156,9 @@ class PublicPorts:
             and not ingress.is_router(spec)
             and any(are_met(constraints, node) for node, _ in self._listening)
         )
+
+    def _is_limited(self, port: Port) -> bool:
+        return self._access is not None and self._access.is_limited(port.published)
 
     @cached_property
     def _listening(self) -> list[tuple[Node, frozenset[str]]]:

@@ -25,6 +25,18 @@ def format_public_ports(ports: Iterable[PublicPort]) -> str:
     return ", ".join(f"{_format_service(by_service[name])} ({name})" for name in sorted(by_service))
 
 
+def describe_public_ports(ports: Sequence[PublicPort], others: Iterable[str] = ()) -> str:
+    """List the ports that are open to everyone, followed by `others`, and the limited ports."""
+    unlimited = (format_public_ports(item for item in ports if not item.is_limited), *others)
+    lists = {
+        "open on a public address": ", ".join(filter(None, unlimited)),
+        "open only to the clients in --allow-published": format_public_ports(
+            item for item in ports if item.is_limited
+        ),
+    }
+    return "; ".join(f"{title}: {text}" for title, text in lists.items() if text)
+
+
 def _format_service(items: list[PublicPort]) -> str:
     ports = [item.port for item in items]
     fixed = format_numbers((port.published, port.protocol) for port in ports if port.published)

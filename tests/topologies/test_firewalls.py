@@ -52,7 +52,8 @@ def has_egress(machine: SupervisedMachine, server: Host) -> bool:
 def test_procedure(topology: Topology, firewall: str) -> None:
     if shutil.which(firewall) is None:
         pytest.fail(f"{firewall} not found: apt-get install {firewall}")
-    export, allow_nodes, allow_tasks, restrict = read_blocks(f"Set up {firewall}")
+    export, allow_nodes, allow_tasks = read_blocks(f"Set up {firewall}")
+    (limit,) = (block.split()[1:] for block in read_blocks("Limit who can connect"))
     (doctor,) = (block.split()[1:] for block in read_blocks("Check the firewall"))
     m1, w1, client = topology.add_server("m1"), topology.add_server("w1"), topology.client
     assert f"{m1.address} {w1.address}" in export
@@ -88,7 +89,7 @@ def test_procedure(topology: Topology, firewall: str) -> None:
     eventually(lambda: m1.run(*doctor).returncode == 0, WITHIN_S)
     assert "docs/guides/firewalls.md" not in m1.skep(*doctor)
 
-    m1.shell(restrict)
+    m1.skep(*(word.replace("2222", str(PORT)) for word in limit))
     assert serves(m1, "m1", "w1")
     assert not can_connect(client, m1.address, PRIVATE_PORT)
     assert can_connect(m1.task_namespace(), m1.address, PRIVATE_PORT)

@@ -48,6 +48,7 @@ from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
 from skep.manager.orchestration.endpoints.core.routers import Routers
 from skep.manager.orchestration.endpoints.core.sleep import sanitize_activity
 from skep.manager.orchestration.mesh import list_manager_addresses
+from skep.manager.orchestration.port_access import read_port_access
 from skep.runtime.env import Env, Stream
 
 log = logging.getLogger(__name__)
@@ -328,6 +329,11 @@ class EndpointServer:
         address = header.address or peer_host(stream.peer)
         self._reject_duplicate(header.node_id, header.instance_id, address, header.boot_id)
         await self._catch_up()
+        if read_port_access(self._store.tables) and not header.obeys_port_access:
+            raise CallError(
+                Code.FAILED_PRECONDITION,
+                "this cluster limits the clients of published ports; upgrade the node",
+            )
         applied = header.applied_version
         if not self._store.contains(header.position):
             if not self.has_leader():

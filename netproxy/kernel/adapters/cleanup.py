@@ -16,7 +16,7 @@ from pathlib import Path
 
 from skep.errors import Rejected, Retryable
 from skep.netproxy.kernel.bpf.adapters import cgroup
-from skep.netproxy.kernel.host.core import router_table, vxlan_table
+from skep.netproxy.kernel.host.core import access_table, router_table, vxlan_table
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress
 from skep.netproxy.kernel.ingress.core import table as ingress
 from skep.netproxy.kernel.links.adapters import messages
@@ -74,8 +74,9 @@ def _describe_resources(config: NodeConfig) -> Iterator[str]:
         for table in (ingress.table_of(config.node), vxlan_table.table_of(config.node)):
             if Nft().has(table):
                 yield f"nftables table ip {table}"
-        if Nft().has(table := router_table.table_of(config.node), router_table.FAMILY):
-            yield f"nftables table {router_table.FAMILY} {table}"
+        for table in (router_table.table_of(config.node), access_table.table_of(config.node)):
+            if Nft().has(table, "inet"):
+                yield f"nftables table inet {table}"
     if cgroup.root() is not None and (directory := bpf_vips.cgroup_path(config.node)).exists():
         programs: list[str] = []
         with contextlib.suppress(OSError):  # no bpf(2), so no programs
@@ -107,6 +108,7 @@ def _clean_rules(config: NodeConfig) -> tuple[str, ...]:
     problems = Ingress(config.node, None, HOST_INGRESS).clean()
     Nft().delete(vxlan_table.table_of(config.node))
     Nft().delete(router_table.table_of(config.node), router_table.FAMILY)
+    Nft().delete(access_table.table_of(config.node), access_table.FAMILY)
     bpf_vips.remove(config.node)
     return problems
 

@@ -203,6 +203,10 @@ class KernelPlane:
             self._expected = snapshot.tasks
             problems = (*plan.problems, *await self._connect(snapshot))
             problems += await self._route_new_subnets(snapshot)
+            # A port is limited before it opens, and stays closed if that fails.
+            if errors := await self.host.limit_ports(plan, keep_old=True):
+                plan = self._plan = replace(plan, ports=(), listeners=())
+                problems += tuple(all_ports_error(f"closed, because of {text}") for text in errors)
             self._relay.set_services(snapshot)
             # Listen before writing rules, so that a port bound by another process is not hijacked.
             problems += await self._parts.connectivity.serve(plan)
@@ -210,6 +214,11 @@ class KernelPlane:
                 key for key in _keys(plan) if not self._relay.is_open(key)
             )
             failures, conflicts = await self._blocking(self._write_rules, plan, dict(self._tasks))
+            if not errors:
+                unused = (item.key for item in plan.listeners if not self._relay.is_open(item.key))
+                failures += await self.host.limit_ports(
+                    plan, unused=unused, keep_old=bool(failures)
+                )
             problems += await self.host.repair()
             self._is_applied = True
             if failures:
@@ -481,7 +490,11 @@ class KernelPlane:
     def _open_ports(self, plan: KernelPlan) -> tuple[IngressPort, ...]:
         """Return the published ports that are not bound by another process on this node."""
         keys = zip(plan.ports, _keys(plan), strict=True)
-        return tuple(port for port, key in keys if key not in self._ports_in_use)
+        return tuple(
+            port
+            for port, key in keys
+            if key not in self._ports_in_use and self.host.may_forward(plan, key)
+        )
 
     def _rule_differences(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from skep.domain.base import NetworkId, NodeId, ServiceId
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry, ServiceEndpoints
 from skep.domain.messages.netproxy_errors import NetproxyError, node_error, port_error
+from skep.domain.port_access import PortAccess
 from skep.domain.rows.datapaths import PathState
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.probes import PathKey
@@ -70,6 +71,11 @@ class KernelPlan:
     """In a mesh, the path to every other node that has a WireGuard key."""
     narrow_mtus: Mapping[str, int] = field(default_factory=dict)
     """The ingress network's MTU on the nodes where it is lower than here, by ingress address."""
+
+    @property
+    def port_access(self) -> PortAccess | None:
+        """The cluster's limit on the clients of published ports."""
+        return None if self.ingress is None else self.ingress.port_access
 
 
 @dataclass(frozen=True, slots=True)

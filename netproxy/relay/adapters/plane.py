@@ -21,7 +21,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, check_encrypt
 from skep.netproxy.linux.connections import BusyRules, check_busy, time_connection
 from skep.netproxy.linux.owners import except_from_tasks, only_from_routers
 from skep.netproxy.relay.adapters.pool import Relay
-from skep.netproxy.relay.core.listeners import ListenerTable
+from skep.netproxy.relay.core.listeners import ListenerTable, close_limited
 
 # The DNS server's port, with and without permission to bind privileged ports.
 DNS_PORT, HIGH_DNS_PORT = 53, 5300
@@ -69,9 +69,10 @@ class RelayPlane:
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         listeners, problems = self._listeners.build(snapshot)
+        listeners, closed = close_limited(listeners, snapshot)
         self._relay.set_services(snapshot)
         errors = await self._relay.serve(listeners)
-        return (*problems, *errors)
+        return (*problems, *closed, *errors)
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
         """Reject encrypted networks. The relay needs no per-task setup."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from skep.domain.address import Address, parse_host
+from skep.domain.address import Address, is_loopback, parse_host
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints, prefer_healthy
 from skep.domain.messages.netproxy_errors import NetproxyError, port_error, service_error
@@ -145,6 +145,21 @@ class ListenerTable:
         claimed = {id(item) for claims in self._claims.values() for item in claims.values()}
         assert claimed == {id(item) for desired in self._desired.values() for item in desired}
         assert self._desired.keys() | self._problems.keys() <= self._services.keys()
+
+
+def close_limited(
+    listeners: tuple[Listener, ...], snapshot: ClusterSnapshot
+) -> tuple[tuple[Listener, ...], tuple[NetproxyError, ...]]:
+    """Return the listeners that need no filter for their clients, and errors for the others."""
+    access = next(
+        (item.port_access for item in snapshot.networks.values() if item.is_ingress), None
+    )
+    if access is None:
+        return listeners, ()
+    closed = {i.key: i for i in listeners if access.is_limited(i.port) and not is_loopback(i.host)}
+    reason = "closed, because the relay data plane cannot enforce the cluster's --allow-published"
+    errors = (port_error(item.service_name, item.port, reason) for item in closed.values())
+    return tuple(item for item in listeners if item.key not in closed), tuple(dict.fromkeys(errors))
 
 
 def _candidates(

@@ -1,4 +1,4 @@
-"""Announces a change of the ingress subnet or the mesh's MTU, and waits for the nodes."""
+"""Announces a change to the cluster's network settings, and waits for the nodes."""
 
 from __future__ import annotations
 

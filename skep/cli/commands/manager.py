@@ -19,6 +19,7 @@ from skep.cli.views import manager_status
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.logs import LogRetention
+from skep.domain.port_access import PortAccess
 from skep.domain.rows.objects import Cluster as ClusterRow
 from skep.domain.rows.objects import ProcessPolicy
 from skep.domain.rows.pool import StorageView
@@ -30,8 +31,8 @@ from skep.listing.fields import listing
 
 def update(options: ClusterUpdateOptions) -> None:
     """Update the cluster's settings."""
-    subnet, mtu = options.ingress_subnet, options.mesh_mtu
-    settings = options.processes, options.node_timeout_s, subnet, mtu, options.image_checks
+    subnet, mtu, allowed = options.ingress_subnet, options.mesh_mtu, options.allow_published
+    settings = options.processes, options.node_timeout_s, subnet, mtu, options.image_checks, allowed
     log_limits = options.log_max_age_s, options.log_max_size
     has_settings = any(setting is not None for setting in (options.name, *settings, *log_limits))
     has_settings |= options.public_listeners is not None
@@ -55,9 +56,11 @@ def update(options: ClusterUpdateOptions) -> None:
                 public_listeners=options.public_listeners,
                 log_max_age_s=options.log_max_age_s,
                 log_max_size_bytes=options.log_max_size,
+                allow_published=allowed,
             )
             _check_applied(options, row)
             _print_log_retention(options, row.log_retention)
+            await _print_port_access(cluster, options, row.port_access)
         if options.storage:
             output.note(SHARED_TRUST)
             view = await cluster.volumes.enable_shared(
@@ -80,6 +83,14 @@ def update(options: ClusterUpdateOptions) -> None:
             print(f"mesh MTU: {mtu}")
 
     session.run(options, script)
+
+
+async def _print_port_access(
+    cluster: Cluster, options: ClusterUpdateOptions, access: PortAccess | None
+) -> None:
+    if options.allow_published is not None:
+        await network_changes.wait_until_applied(cluster)
+        print(manager_status.describe_port_access(access))
 
 
 def _check_applied(options: ClusterUpdateOptions, row: ClusterRow) -> None:
@@ -132,6 +143,8 @@ async def _print_cluster_state(cluster: Cluster) -> None:
     info = await cluster.info(allow_stale=True)
     print(f"\ncluster name: {info.cluster.name}")
     print(manager_status.describe_log_retention(info.cluster.log_retention))
+    if info.cluster.port_access is not None:
+        print(manager_status.describe_port_access(info.cluster.port_access))
     if info.is_paused:
         output.note(PAUSED_NOTICE)
     nodes = await cluster.nodes.list(allow_stale=True)

@@ -142,6 +142,7 @@ class ClusterUpdateOptions(ClusterOptions):
     node_timeout_s: float | None
     ingress_subnet: str | None
     mesh_mtu: int | None
+    allow_published: str | None
     autolock: bool | None
     image_checks: bool | None
     public_listeners: bool | None
@@ -200,6 +201,11 @@ def cluster(cluster: Subparsers) -> None:
     text = "move the ingress network, which interrupts published ports; auto selects a free subnet"
     update.value("--ingress-subnet", "CIDR|auto", text)
     update.value("--mesh-mtu", "BYTES", "MTU of the mesh's tunnel, a multiple of 16", type=count)
+    text = (
+        "who can connect to published ports, besides nodes and tasks: a list of networks, and of "
+        "ports that stay open to everyone, such as 203.0.113.0/24,25 (default: all)"
+    )
+    update.value("--allow-published", "LIST|all|none", text)
     text = "how long nodes retain the logs of removed tasks (default: 7d); 0 retains none"
     update.value("--log-max-age", "DURATION", text, dest="log_max_age_s", type=seconds)
     text = "disk space for retained logs on each node (default: 1G); 0 retains none"

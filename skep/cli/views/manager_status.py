@@ -8,6 +8,7 @@ from typing import Any
 from skep.domain.logs import LogRetention
 from skep.domain.messages.checklist import ChecklistResult, ChecklistTopic, ClusterStatus
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
+from skep.domain.port_access import PortAccess
 from skep.explain.text import (
     ago,
     data_size,
@@ -158,6 +159,13 @@ def format_checklist(status: ClusterStatus) -> str:
 def voters(managers: Iterable[ManagerView]) -> int:
     """Return the number of voting managers."""
     return sum(view.role is not ManagerRole.LEARNER for view in managers)
+
+
+def describe_port_access(access: PortAccess | None) -> str:
+    """Describe who may connect to published ports, in one line."""
+    who = "everyone" if access is None else ", ".join(("nodes", "tasks", *access.sources))
+    rest = f"; open to everyone: {access.open_ports}" if access and access.open_ports else ""
+    return f"published ports accept {who}{rest}"
 
 
 def describe_log_retention(retention: LogRetention) -> str:

@@ -71,6 +71,10 @@ class UpdateClusterRequest(Struct, frozen=True, kw_only=True):
     log_max_size_bytes: int | None = None
     name: str | None = None
     public_listeners: bool | None = None
+    allow_published: str | None = None
+    """Who may connect to published ports, besides nodes and tasks: "all", "none", or a list of
+    networks, and of ports that stay open to everyone, such as "203.0.113.0/24,2001:db8::1,25".
+    """
 
 
 class GetClusterResponse(Struct, frozen=True, kw_only=True):

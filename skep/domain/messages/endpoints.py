@@ -24,6 +24,7 @@ from skep.domain.mesh import MeshLocation
 from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.preflight import ExchangeResult, ProbeExchange
 from skep.domain.messages.sleep import ActivityReport, SleepSettings
+from skep.domain.port_access import PortAccess
 from skep.domain.rows.datapaths import PathCheck, PathReport, PathSuspects
 from skep.domain.rows.nodes import MTU_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE, Node
 from skep.domain.rows.objects import Attachment, Network, Task, Vip
@@ -163,6 +164,8 @@ class NetworkEntry(Struct, frozen=True, kw_only=True):
     extra_subnets: tuple[str, ...] = ()
     mesh_mtu: int = 0
     """In a mesh, the MTU of the tunnel. Set only for the ingress network, which all nodes have."""
+    port_access: PortAccess | None = None
+    """The limit on published ports, with the nodes among its sources. Set like `mesh_mtu`."""
 
     @property
     def subnets(self) -> tuple[str, ...]:
@@ -355,6 +358,8 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     """In a mesh, the kernel's boot ID, which identifies the machine instead of its address."""
     position: StatePosition = StatePosition()
     """The state of the netproxy's endpoints."""
+    obeys_port_access: bool = False
+    """Whether the netproxy enforces `NetworkEntry.port_access`, or else closes the ports."""
 
 
 class NetproxyApplied(Struct, frozen=True, kw_only=True):

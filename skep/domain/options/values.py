@@ -225,7 +225,8 @@ def host_ip(text: str) -> str:
         raise BadValue(
             f"invalid IP address '{text[:40]}': expected a value such as '127.0.0.1'"
         ) from None
-    return str(address)
+    # A zone would disguise the wildcard as a single address.
+    return str(address).partition("%")[0] if address.is_unspecified else str(address)
 
 
 def name_problem(kind: str, name: str) -> str:

@@ -31,6 +31,7 @@ from skep.domain.base import (
 from skep.domain.confidential import Confidential
 from skep.domain.logs import LogRetention
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
+from skep.domain.port_access import PortAccess
 from skep.domain.principal import UNKNOWN_PRINCIPAL, DataRestriction, Principal
 from skep.domain.project import display_volume
 from skep.domain.rows.auto_updates import AutoUpdateStatus
@@ -142,6 +143,8 @@ class Cluster(Object, frozen=True, kw_only=True):
     """Whether managers serve the web UI and the Docker API on public addresses. Absent in a cluster
     from 0.4.0, where they do until an admin decides.
     """
+    port_access: PortAccess | None = None
+    """Who may connect to published ports. If absent, anyone may."""
 
     @property
     def listens_publicly(self) -> bool:

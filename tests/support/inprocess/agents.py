@@ -357,6 +357,7 @@ class Agent:
     async def _follow_endpoints(self, stream: Stream, address: str) -> None:
         """Acknowledge every endpoint update, and respond to diagnostic queries."""
         follow = endpoints.FollowRequest(
+            obeys_port_access=True,
             format=endpoints.ENDPOINT_FORMAT,
             cluster_id=CLUSTER,
             node_id=self.node_id,

@@ -6,6 +6,8 @@ import pytest
 
 from skep.domain.base import pairs
 from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, IPV6_ATTRIBUTE
+from skep.domain.port_access import parse_access
+from skep.domain.rows.objects import Cluster
 from tests.support.inprocess import Run
 from tests.support.inprocess.shell import Shell
 from tests.support.ui import plan_and_apply
@@ -128,3 +130,23 @@ def test_web_ui_deploys_only_the_plan_that_has_shown_the_port(public: Shell) -> 
     assert plan["is_dangerous"]
     assert any("anyone can connect to PostgreSQL" in line for line in plan["effects"])
     assert list_tasks(public)
+
+
+def test_limit_needs_nodes_that_enforce_it(public: Shell) -> None:
+    describe_node(public, "w1", address="203.0.113.10")
+    assert public.skep("cluster update --allow-published none") != 0
+    assert "w1 cannot limit published ports" in public.err
+    assert public.skep("cluster update --allow-published 10.0.0.1/8") == 2
+    assert "--allow-published: '10.0.0.1/8' has host bits set" in public.err
+
+
+def test_limited_ports_are_listed_separately_and_need_no_confirmation(public: Shell) -> None:
+    (cluster,) = public.cluster.tables.all(Cluster)
+    public.cluster.put(cluster, port_access=parse_access("198.51.100.0/24,53,6379"))
+    assert public.skep(f"stack deploy {write(public, '5432:5432')}") == 0, public.err
+    assert check(public, "ports").startswith(f"passed: {OPEN}53/udp (shop_web)")
+    limited = "--allow-published: 5432/tcp (shop_db), 8000-8002/tcp (shop_web)"
+    assert limited in check(public, "ports")
+    assert public.skep(f"stack deploy {write(public, '6379:6379')}") == 2
+    public.cluster.kill_node("w2")
+    assert check(public, "ports").startswith("unknown: w2 may not have the limit")

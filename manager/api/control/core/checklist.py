@@ -26,7 +26,7 @@ from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION
 from skep.domain.spec.routing import routing_of
 from skep.explain.encryption import advise_replacement
 from skep.explain.node_removal import advise_removal
-from skep.explain.public_ports import format_numbers, format_public_ports
+from skep.explain.public_ports import describe_public_ports, format_numbers
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.database.store.core.authors import is_granted
@@ -34,6 +34,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core.catalog import is_of_earlier_volume, list_health
 from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.operations.backups.core.settings import get_settings
+from skep.manager.orchestration.port_access import read_port_access
 
 DAY_NS = 86_400 * SECOND_NS
 MIN_MANAGERS = 3
@@ -360,19 +361,23 @@ def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
 def _check_ports(evidence: Evidence) -> Iterator[_Finding]:
     view = evidence.view
     nodes, services = view.all(Node), [row for row in view.all(Service) if not row.is_removing]
-    finder = PublicPorts(nodes)
+    finder = PublicPorts(nodes, read_port_access(view))
     ports = [item for row in services for item in finder.find(row.spec, row.effective_ports)]
-    parts = [format_public_ports(ports)]
+    parts = []
     if own := format_numbers(port for node in nodes for port in iter_daemon_ports(node)):
         parts.append(f"{own} (Skep)")
     if names := sorted(row.name for row in services if finder.may_listen(row.spec)):
         parts.append(f"any port on the host network ({', '.join(names)})")
-    if not any(parts):
+    if not (summary := describe_public_ports(ports, parts)):
         yield _passed("no port is open on a public address that the nodes know of")
-    summary = f"open on a public address: {', '.join(filter(None, parts))}"
     if names := sorted({item.service for item in ports if item.may_be_accidental}):
         problem = f"anyone can connect to the database port of {join_names(names)}"
-        yield _failed(f"{problem}, which has no host address; {summary}", "skep up")
+        command = "skep cluster update --allow-published LIST"
+        yield _failed(f"{problem}, which has no host address; {summary}", command)
+    # A node that is cut off keeps forwarding, with the last limit that it has received.
+    silent = sorted(n.name for n in nodes if n.description.has_netproxy and not n.is_responsive)
+    if silent and any(item.is_limited for item in ports):
+        yield _unknown(f"{join_names(silent)} may not have the limit; {summary}", "skep node ls")
     yield _passed(summary)
 
 

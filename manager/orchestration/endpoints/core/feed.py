@@ -28,6 +28,7 @@ from skep.domain.messages.endpoints import (
     project_node,
 )
 from skep.domain.options.templates import task_hostname
+from skep.domain.public_ports import with_nodes
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Network, Service, Task
 from skep.domain.rows.positions import StatePosition
@@ -40,6 +41,7 @@ from skep.manager.orchestration.endpoints.core.projection import ServiceContext,
 from skep.manager.orchestration.endpoints.core.sleep import with_sleep
 from skep.manager.orchestration.endpoints.core.targets import with_served_targets
 from skep.manager.orchestration.mesh import read_mesh_mtu
+from skep.manager.orchestration.port_access import read_port_access
 from skep.manager.orchestration.services.metric_accounts import find_account
 from skep.manager.orchestration.services.revisions import spec_of, stack_name
 
@@ -167,6 +169,8 @@ class EndpointFeed:
                 if is_changed := self._nodes.set(node_id, node_entry, self.version):
                     # Hostnames may contain the node's name.
                     affected = (s.id for s in view.all(Service) if _has_templated_hostname(s))
+                if read_port_access(view) and _has_other_addresses(change.old, node):
+                    is_changed |= self._update_ingress(view)
                 is_down = node is not None and node.state is NodeState.DOWN
                 is_paced = node is not None and node.paces_replacements
                 for nodes, is_member in ((self._down_nodes, is_down), (self._mass_lost, is_paced)):
@@ -179,7 +183,7 @@ class EndpointFeed:
                 if is_changed := self._networks.set(network_id, entry, self.version):
                     affected = (s.id for s in view.all(Service) if _uses_network(s, name))
             case Cluster():
-                is_changed = self._update_mesh_mtu(view)
+                is_changed = self._update_ingress(view)
         services.update(dict.fromkeys(affected))
         return is_changed
 
@@ -197,7 +201,7 @@ class EndpointFeed:
             return projected
         return with_handovers(view, projected, service, self._predecessors.values())
 
-    def _update_mesh_mtu(self, view: View) -> bool:
+    def _update_ingress(self, view: View) -> bool:
         """Update the entry of the ingress network, and return whether it changed."""
         return any(
             self._networks.set(row.id, _project_network(view, row), self.version)
@@ -330,7 +334,17 @@ def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Ra
 
 
 def _project_network(view: View, network: Network) -> NetworkEntry | None:
-    return project_network(network, mesh_mtu=read_mesh_mtu(view))
+    entry = project_network(network, mesh_mtu=read_mesh_mtu(view))
+    if entry is not None and entry.is_ingress and (access := read_port_access(view)):
+        return replace(entry, port_access=with_nodes(access, view.all(Node)))
+    return entry
+
+
+def _has_other_addresses(old: object, new: Node | None) -> bool:
+    """Return whether a change to a node may have changed its addresses."""
+    if not isinstance(old, Node) or new is None:
+        return True
+    return (old.description, old.control_address) != (new.description, new.control_address)
 
 
 def _project(

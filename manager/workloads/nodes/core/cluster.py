@@ -13,9 +13,13 @@ from skep.domain.logs import LogRetention
 from skep.domain.messages.control import UpdateClusterRequest
 from skep.domain.messages.endpoints import project_node
 from skep.domain.node_timeout import check_node_timeout
+from skep.domain.options.values import BadValue
+from skep.domain.port_access import PortAccess, parse_access
+from skep.domain.public_ports import list_unfiltered
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Network
 from skep.errors import Rejected, invalid_field
+from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.features import check_upgraded
 from skep.manager.database.store.core.tables import View
@@ -36,7 +40,7 @@ def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
 
     Raises:
         Rejected: A value is invalid.
-        CallError: The ingress subnet or the MTU would not work on one of the nodes.
+        CallError: The ingress subnet, the MTU or the limit on ports would not work on some node.
     """
     [cluster] = tx.all(Cluster)
     if request.name is not None:
@@ -52,6 +56,8 @@ def update_cluster(tx: Transaction, request: UpdateClusterRequest) -> Cluster:
         # A manager that runs 0.4.0 would keep listening.
         check_upgraded(tx)
         cluster = replace(cluster, public_listeners=request.public_listeners)
+    if request.allow_published is not None:
+        cluster = replace(cluster, port_access=_check_port_access(tx, request.allow_published))
     if request.checks_images is not None:
         cluster = replace(cluster, checks_images=request.checks_images)
     cluster = replace(cluster, log_retention=_update_log_retention(cluster.log_retention, request))
@@ -73,6 +79,23 @@ def _update_log_retention(retention: LogRetention, request: UpdateClusterRequest
             raise invalid_field("log_max_size_bytes", "must be 0, or between 1 MiB and 1 TiB")
         retention = replace(retention, max_size_bytes=size_bytes)
     return retention
+
+
+def _check_port_access(view: View, text: str) -> PortAccess | None:
+    try:
+        access = parse_access(text)
+    except BadValue as error:
+        raise invalid_field("allow_published", str(error)) from None
+    if access is None:
+        return None
+    # A manager of the previous release would send the endpoints without the limit.
+    check_upgraded(view)
+    if names := list_unfiltered(view.all(Node)):
+        raise failed_precondition(
+            f"{join_names(names)} cannot limit published ports, which requires this release and "
+            "the kernel data plane; upgrade or remove such nodes first"
+        )
+    return access
 
 
 def _check_mesh_mtu(view: View, cluster: Cluster, mtu: int) -> None:

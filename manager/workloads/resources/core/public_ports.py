@@ -11,8 +11,9 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.errors import PUBLIC_PORTS, PUBLIC_PORTS_ADVICE, CallError, Code
-from skep.explain.public_ports import describe_databases, format_public_ports
+from skep.explain.public_ports import describe_databases, describe_public_ports
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.port_access import read_port_access
 
 
 class PortReview(NamedTuple):
@@ -37,7 +38,7 @@ class PortReview(NamedTuple):
         """Return the notes for a response. Only a plan repeats the ports that were public."""
         notes = []
         if ports := (*self.opened, *(self.kept if is_plan else ())):
-            notes.append(f"note: open on a public address: {format_public_ports(ports)}")
+            notes.append(f"note: {describe_public_ports(ports)}")
         if self.databases:
             notes.append(f"warning: {describe_databases(self.databases)}")
         return tuple(notes)
@@ -48,7 +49,7 @@ def review_ports(view: View, specs: Sequence[ServiceSpec], stack: str = "") -> P
 
     A port that moves between the services of `stack`, as in a rename, is not new.
     """
-    finder = PublicPorts(view.all(Node))
+    finder = PublicPorts(view.all(Node), read_port_access(view))
     ports = [item for spec in specs for item in finder.find(spec)]
     if not ports:
         return PortReview()

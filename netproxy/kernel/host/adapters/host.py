@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import logging
 import socket
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from functools import partial
 from ipaddress import IPv4Address
@@ -21,6 +21,7 @@ from skep.domain.messages.endpoints import NodeEntry
 from skep.domain.messages.netproxy_errors import NetproxyError, node_error
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.host.adapters import settings
+from skep.netproxy.kernel.host.adapters.access_filter import AccessFilter
 from skep.netproxy.kernel.host.adapters.settings import Drift, HostLink
 from skep.netproxy.kernel.host.adapters.vxlan_filter import FilterManager
 from skep.netproxy.kernel.host.core import risks
@@ -35,6 +36,7 @@ from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.firewall import foreign_tables
 from skep.netproxy.kernel.nft.core.reader import UnexpectedRuleset
+from skep.netproxy.relay.core.protocol import Key
 from skep.runtime import hostnet
 from skep.runtime.env import Env
 
@@ -49,7 +51,7 @@ _ERRORS = (OSError, NftFailed, UnexpectedRuleset, ValueError, LookupError, msgsp
 
 
 class Host:
-    """The VXLAN filter and the host settings of one node.
+    """The filters and the host settings of one node.
 
     `executor` must have a single thread, on which the constructor must run as well.
 
@@ -73,6 +75,7 @@ class Host:
         self._filter = FilterManager(
             self._nft, config.node, config.vxlan_port, has_networks=has_networks
         )
+        self._access = AccessFilter(self._nft, config.node)
         self._plan = KernelPlan()
         self._nodes: Mapping[NodeId, NodeEntry] = {}
         self._protected: tuple[frozenset[int], Mapping[NodeId, NodeEntry]] | None = None
@@ -96,6 +99,27 @@ class Host:
         self._protected = None if problems else (vnis, nodes)
         return problems
 
+    async def limit_ports(
+        self, plan: KernelPlan, *, unused: Iterable[Key] = (), keep_old: bool
+    ) -> tuple[str, ...]:
+        """Apply the cluster's limit to the plan's ports, and return any errors.
+
+        `unused` are ports that may belong to other processes. With `keep_old`, the ports of earlier
+        plans stay limited.
+        """
+        access = plan.port_access
+        if access is None and not self._access.is_active:
+            return ()
+        keys = {listener.key for listener in plan.listeners}
+        keys = keys.union(self._access.keys if keep_old else ()).difference(unused)
+        apply = partial(self._access.apply, access, keys, plan.version)
+        return await self._run(lambda: attempt("the limit on published ports", apply))
+
+    def may_forward(self, plan: KernelPlan, key: Key) -> bool:
+        """Return whether a port needs no limit, or `limit_ports` has applied it."""
+        access = plan.port_access
+        return access is None or not access.is_limited(key.port) or key in self._access.keys
+
     def set_lost_nodes(self, node_ids: Collection[NodeId]) -> None:
         """Set the nodes that the managers have lost. The filter follows within a second."""
         self._lost = frozenset(node_ids)
@@ -105,6 +129,7 @@ class Host:
         return await self._run(
             lambda: (
                 *map(node_error, self._filter.differences()),
+                *map(node_error, self._access.differences()),
                 *(d.error for d in self._find_drift()),
             )
         )
@@ -164,6 +189,7 @@ class Host:
             settings.read_sysctl(settings.FORWARDING) != 0
             and counter.exists(ingress_table.table_of(self._config.node), writer.STRAYS)
             and self._filter.exists()
+            and self._access.exists()
         )
 
     def _repair(self) -> tuple[NetproxyError, ...]:
