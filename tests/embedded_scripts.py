@@ -19,7 +19,7 @@ def _join_script() -> str:
     """Return the cloud-init script that joins a new machine to the cluster."""
     source = parse_source("http://example.org/skep.deb#sha256=" + 64 * "0")
     managers = ("192.0.2.1:7410", "192.0.2.2:7410")
-    files = yaml.safe_load(user_data("worker", "token", managers, source))["write_files"]
+    files = yaml.safe_load(user_data("token", managers, source))["write_files"]
     (script,) = (file["content"] for file in files if file["path"].endswith("/join"))
     return str(script)
 
