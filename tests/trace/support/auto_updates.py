@@ -135,7 +135,7 @@ class UpdateStage(Stage):
         assert status is not None, name
         return status
 
-    def _connect(self, author: str | Principal, delegation: Delegation) -> Any:
+    def _connect(self, author: Principal, delegation: Delegation) -> Any:
         async def deploy(spec: StackSpec, *, partial: bool) -> DeployStackResponse:
             request = DeployStackRequest(request_id="r", spec=spec, partial=partial)
             try:

@@ -52,7 +52,7 @@ def test_cloud_init_passes_the_location_to_join() -> None:
         "skep join - \"$manager\" --public-addr 203.0.113.7:4500 --public-addr '[2001:db8::7]' "
         "--site home <"
     )
-    assert command in user_data("worker", "token", ("203.0.113.1:7410",), None, flags)
+    assert command in user_data("token", ("203.0.113.1:7410",), None, flags)
     with pytest.raises(OperationError, match="require a mesh"):
         mesh.format_join_flags(LOCATION, 0)
 

@@ -45,7 +45,7 @@ async def deploy(
 
 async def fill(leader: Leader, policy: BackupPolicy | None = HOURLY) -> list[Backup]:
     await leader.put(User(id="anna", role=UserRole.DEPLOYER))
-    await leader.put(*database(policy and BackupSpec(policy=policy)))
+    await leader.put(*database(None if policy is None else BackupSpec(policy=policy)))
     for _ in range(3):
         await leader.pass_full_hour()
     assert len(leader.backups) == 3
@@ -69,7 +69,7 @@ def list_ids(backups: list[Backup]) -> list[str]:
 @with_leader
 async def test_shorter_keep_waits_for_an_admin(leader: Leader) -> None:
     await fill(leader)
-    commit = Delegation(action=GIT_DEPLOY, stack="shop", is_privileged=True)
+    commit = Delegation(action=GIT_DEPLOY, stack="shop")
     for author, delegation in ((ANNA, None), (OLGA, commit)):
         warnings = await deploy(leader, BackupSpec(policy=SHORT), author, delegation)
         assert "stays at last=3 until an admin deploys the shorter last=1" in warnings
