@@ -162,7 +162,7 @@ def test_stranger_cannot_wake_a_sleeping_service(topology: Topology) -> None:
     m1.configure(f"ip address add {M1_6}/64 dev eth0 nodad")
     m1.skep("init", "--no-mesh")
     m1.skep("cluster", "update", "--allow-published", "none")
-    m1.deploy("app", {"services": {"web": peer_service(deploy=SLEEPING)}})
+    m1.deploy("app", {"services": {"web": {**peer_service(deploy={}), **SLEEPING}}})
     eventually(lambda: "leeping" in m1.skep("service", "ls"), 2 * WITHIN_S)
     assert not scan(stranger, {Target(m1.address, PORT), Target(M1_6, PORT)})
     assert "leeping" in m1.skep("service", "ls")
