@@ -38,6 +38,7 @@ from skep.manager.api.control.core import (
 from skep.manager.api.control.core.disk_alerts import with_disk_alerts
 from skep.manager.api.control.core.idempotency import is_own_retry, run_once
 from skep.manager.api.control.core.nodes import update_node
+from skep.manager.api.control.core.notices import announce_privileges
 from skep.manager.api.control.core.placeholders import resolve_placeholders
 from skep.manager.api.control.core.planning import plan_stack, with_all_errors
 from skep.manager.api.control.core.refresh import refresh
@@ -277,6 +278,7 @@ class Control:
                     pinning.record_digests(tx, request, pins)
                     quotas.set_owner(tx, "" if user is None else user.id)
                     response = _apply_git_rules(tx, request, response)
+                    announce_privileges(tx)
                     if isinstance(response, DeployStackResponse):
                         return replace(response, stack=opening.hold_back(tx, response.stack.id))
                     return response

@@ -119,3 +119,14 @@ def test_new_access_is_announced(shell: Shell) -> None:
         "Deployer anna may now publish ports 80,1024-65535",
     ]
     assert all(row.is_notice and "By admin olga" in row.body for row in rows)
+
+
+def test_wider_settings_are_announced_once(shell: Shell) -> None:
+    succeed(shell, "cluster update --processes admins --public-listeners=false")
+    succeed(shell, f"notify add {URL}")
+    for _ in range(2):
+        succeed(shell, "cluster update --processes deployers --public-listeners")
+    assert sorted(row.title for row in shell.cluster.all(Notification)) == [
+        "Deployers may now run processes on the nodes",
+        "The web UI and the Docker API now listen on public addresses",
+    ]

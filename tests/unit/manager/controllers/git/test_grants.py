@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from skep.domain.rows.git import StackKeys
+from skep.domain.rows.notifications import Notification, NotificationChannel
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
 from skep.manager.controllers.notifications.core.conditions import State
@@ -61,6 +62,15 @@ def test_admins_grant_has_its_own_quota_and_is_visible(shop: Following) -> None:
     run(shop, f"user limit {advice}")
     run(shop, "stack follow shop -y")
     assert shop.version == "v2"
+
+
+def test_privileged_grant_is_announced_once(shop: Following) -> None:
+    shop.cluster.put(NotificationChannel(id="ops", kind="webhook"))
+    run(shop, FOLLOW)
+    for _ in range(2):
+        run(shop, f"{FOLLOW} --privileged")
+    titles = [row.title for row in shop.cluster.all(Notification) if row.is_notice]
+    assert titles == ["Commits to stack shop now have admin permissions"]
 
 
 def test_deployer_gains_no_quota_by_following(shop: Following) -> None:
