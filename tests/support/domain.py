@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 from hypothesis import strategies as st
 
-from skep.domain import identity, mesh, principal
+from skep.domain import identity, mesh, port_access, principal
 from skep.domain import logs as retained_logs
-from skep.domain.base import Pairs, Struct, pairs, unwrap_type
+from skep.domain.base import NodeId, Pairs, Struct, pairs, unwrap_type
 from skep.domain.messages import (
     attach,
     autolock,
@@ -91,6 +91,7 @@ from skep.domain.rows import reboots as rebootsrows
 from skep.domain.rows import releases as releaserows
 from skep.domain.rows import restores as restorerows
 from skep.domain.rows import sleep as sleeprows
+from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.spec import (
     auto_update,
     autoscale,
@@ -126,6 +127,7 @@ MODULES = (
     instances,
     ledger,
     mesh,
+    port_access,
     retained_logs,
     preflight,
     planning,
@@ -308,3 +310,8 @@ def _text(rng: Random, limit: int) -> str:
         rng.choice((*TEXTS, "a" if code_point in SURROGATES else chr(code_point)))
         for _ in range(rng.randint(0, limit))
     )
+
+
+def make_node(name: str, address: str, plane: str = "kernel", **fields: Any) -> Node:
+    description = NodeDescription(hostname=name, address=address, plane=plane, **fields)
+    return Node(id=NodeId(name), name=name, role=NodeRole.WORKER, description=description)

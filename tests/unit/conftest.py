@@ -8,8 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from skep.domain.identity import current_caller
 from tests.support.inprocess import InProcessCluster
 from tests.support.inprocess.shell import Shell
+
+
+@pytest.fixture(autouse=True)
+def _forget_caller() -> Iterator[None]:
+    """Keep a caller that one test sets from making the calls of later tests."""
+    yield
+    current_caller.set(None)
 
 
 @pytest.fixture

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,6 +17,7 @@ import pytest
 from skep import client
 from skep.cli.main import main
 from skep.cli.terminal import output
+from skep.client import Cluster
 from skep.domain.base import replace
 from tests.support.inprocess.cluster import ADDRESSES, InProcessCluster
 
@@ -128,3 +130,12 @@ def set_planes(shell: Shell, **by_node: str) -> None:
 class Terminal(io.StringIO):
     def isatty(self) -> bool:
         return True
+
+
+def call(shell: Shell, script: Callable[[Cluster], Awaitable[Any]]) -> Any:
+    async def run() -> Any:
+        return await script(client.connect(ADDRESSES))
+
+    result = asyncio.run(run())
+    shell.cluster.settle()
+    return result

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -46,6 +45,7 @@ from skep.manager.operations.backups.core.runs import record_backup
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.operations.restores import jobs
 from tests.support.inprocess import Run
+from tests.support.inprocess.checklist import check, describe_node, read_items
 from tests.support.inprocess.shell import Shell
 from tests.support.restores import NODE_ATTRIBUTES, add_backup
 
@@ -59,29 +59,9 @@ volumes: {data: , scratch: }
 """
 
 
-def read_items(shell: Shell) -> dict[str, Any]:
-    assert shell.skep("cluster status --format json") == 0, shell.err
-    items = json.loads(shell.out)["checklist"]
-    for item in items:
-        # Only Skep's own commands work on any machine.
-        assert bool(item.get("node")) is (item["command"].partition(" ")[0] not in ("", "skep"))
-    return {item["topic"]: item for item in items}
-
-
-def check(shell: Shell, topic: str) -> str:
-    """Return an item as "RESULT: MESSAGE (COMMAND)"."""
-    item = read_items(shell)[topic]
-    return f"{item['result']}: {item['message']} ({item['command']})"
-
-
 def deploy(shell: Shell, text: str) -> None:
     shell.cluster.agents.script(None, Run())
     assert shell.skep(f"stack deploy shop -c {shell.file(text)}") == 0, shell.err
-
-
-def describe_node(shell: Shell, name: str, **fields: Any) -> None:
-    node = shell.cluster.node(name)
-    shell.cluster.put(node, description=replace(node.description, **fields))
 
 
 def test_page_has_the_same_items_commands_and_limits() -> None:

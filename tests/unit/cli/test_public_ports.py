@@ -4,22 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import pairs
 from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, IPV6_ATTRIBUTE
 from skep.domain.port_access import parse_access
 from skep.domain.rows.objects import Cluster
 from tests.support.inprocess import Run
-from tests.support.inprocess.shell import Shell
+from tests.support.inprocess.checklist import check, describe_node, set_attributes
+from tests.support.inprocess.shell import Shell, call
 from tests.support.ui import plan_and_apply
-from tests.unit.cli.test_checklist import check, describe_node
-from tests.unit.ui.test_backups import call
 
 OPEN = "open on a public address: "
-
-
-def set_attributes(shell: Shell, name: str, attributes: dict[str, str]) -> None:
-    known = dict(shell.cluster.node(name).description.attributes)
-    describe_node(shell, name, plane="kernel", attributes=pairs(known | attributes))
 
 
 @pytest.fixture
@@ -137,7 +130,7 @@ def test_limit_needs_nodes_that_enforce_it(public: Shell) -> None:
     assert public.skep("cluster update --allow-published none") != 0
     assert "w1 cannot limit published ports" in public.err
     assert public.skep("cluster update --allow-published 10.0.0.1/8") == 2
-    assert "--allow-published: '10.0.0.1/8' has host bits set" in public.err
+    assert "'10.0.0.1/8' has host bits set" in public.err
 
 
 def test_limited_ports_are_listed_separately_and_need_no_confirmation(public: Shell) -> None:

@@ -14,7 +14,7 @@ from skep.domain.public_ports import with_nodes
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.core.listeners import close_limited
 from skep.netproxy.relay.core.protocol import Listener
-from tests.unit.domain.test_public_ports import make_node
+from tests.support.domain import make_node
 
 
 def test_entries_are_merged() -> None:

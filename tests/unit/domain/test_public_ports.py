@@ -5,20 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from skep.client.router_spec import Router, router_spec
-from skep.domain.base import NodeId, replace
+from skep.domain.base import replace
 from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, format_addresses, parse_ipv6_addresses
 from skep.domain.mesh import MeshLocation
 from skep.domain.public_ports import PublicPorts
-from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
+from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import Port, PortMode
 from skep.explain.public_ports import format_public_ports
+from tests.support.domain import make_node
 
 ROUTER = router_spec(Router("process", "traefik"), shares_machine=False)
-
-
-def make_node(name: str, address: str, plane: str = "kernel", **fields: Any) -> Node:
-    description = NodeDescription(hostname=name, address=address, plane=plane, **fields)
-    return Node(id=NodeId(name), name=name, role=NodeRole.WORKER, description=description)
 
 
 def find(nodes: list[Node], *constraints: str, **fields: Any) -> bool:

@@ -30,5 +30,6 @@ def test_kernel_plane_reports_its_backend() -> None:
     attributes = workercalls.kernel_notes(["virtual addresses by bpf", "ports by nft"], encryption)
     assert attributes == (
         *encryption,
+        ("network.port-filter", "nft"),
         ("network.plane", "virtual addresses by bpf, ports by nft"),
     )

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
-from skep import client
-from skep.client import Cluster
 from skep.domain.base import replace
 from skep.domain.messages.peers import PEER_PORT_ATTRIBUTE
 from skep.domain.principal import DataRestriction
@@ -19,7 +15,6 @@ from skep.domain.rows.recovery import Recovery
 from skep.domain.rows.users import UserRole
 from skep.ui.calls import BadRequest
 from skep.ui.changes import plan_or_apply
-from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.restores import (
     kill_database_node,
     list_restores,
@@ -27,19 +22,10 @@ from tests.support.inprocess.restores import (
     wait_for,
 )
 from tests.support.inprocess.restores import nodes as nodes
-from tests.support.inprocess.shell import Shell, succeed
+from tests.support.inprocess.shell import Shell, call, succeed
 from tests.support.ui import list_offers, plan_and_apply, read_page
 
 pytestmark = pytest.mark.slow
-
-
-def call(shell: Shell, script: Callable[[Cluster], Awaitable[Any]]) -> Any:
-    async def run() -> Any:
-        return await script(client.connect(ADDRESSES))
-
-    result = asyncio.run(run())
-    shell.cluster.settle()
-    return result
 
 
 def read_offers(shell: Shell, role: UserRole = UserRole.ADMIN) -> dict[str, Any]:

@@ -72,7 +72,7 @@ INVALID_SERVICES: list[tuple[ServiceSpec, str, str]] = [
             "not a valid host IP address",
         )
         # Only the canonical form of an address is accepted, or equal ports could look different.
-        for address in ("localhost", "0.0.0.0", "::", "0:0::1")
+        for address in ("localhost", "0::0", "0:0::1")
     ],
     *[
         (

@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from typing import Any, cast
 
-from skep.client import connect
+from skep.client import connect, streams
 from skep.domain.base import ClusterId, NodeId, SessionId
 from skep.domain.logs import LogOrigin
+from skep.domain.messages.logs import LogEvent, ReadLogsRequest
 from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.states import TaskState
 from skep.manager.api.logs.service import LogBroker
@@ -152,3 +153,19 @@ def run_scenario(body: Callable[[Harness], Awaitable[None]], seeds: range = SEED
 
     for seed in seeds:
         simulate("logs", scenario, seed)
+
+
+async def read_events(
+    harness: Harness, into: list[LogEvent] | None = None, **fields: Any
+) -> list[LogEvent]:
+    into = [] if into is None else into
+    if not fields.keys() & {"services", "stacks", "tasks"}:
+        fields["services"] = ("web",)
+    async with (
+        connect((M1,), env=harness.env, deadline_s=20.0) as cluster,
+        aclosing(streams.logs(cluster._caller, ReadLogsRequest(**fields))) as events,
+    ):
+        async for event in events:
+            assert (event.notice is not None) == bool(event.problem)
+            into.append(event)
+    return into

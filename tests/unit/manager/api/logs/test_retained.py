@@ -24,7 +24,7 @@ from skep.worker.engine.protocol import LogQuery
 from skep.worker.logs import reader as store_reader
 from skep.worker.requests import log_publication
 from tests.sim.environment.log_files import SimLogFiles
-from tests.unit.manager.api.logs.streaming import M1, Harness, run_scenario
+from tests.unit.manager.api.logs.streaming import M1, Harness, read_events, run_scenario
 from tests.unit.manager.build import service, task
 from tests.unit.worker.fakes import FakeEngine
 
@@ -68,22 +68,6 @@ async def retain(
 async def remove_running_tasks(harness: Harness) -> None:
     for task_id in ("t-w1", "t-w2"):
         await harness.update(lambda tx, task_id=task_id: tx.remove(Task, task_id))  # type: ignore[misc]
-
-
-async def read_events(
-    harness: Harness, into: list[LogEvent] | None = None, **fields: Any
-) -> list[LogEvent]:
-    into = [] if into is None else into
-    if not fields.keys() & {"services", "stacks", "tasks"}:
-        fields["services"] = ("web",)
-    async with (
-        connect((M1,), env=harness.env, deadline_s=20.0) as cluster,
-        aclosing(streams.logs(cluster._caller, ReadLogsRequest(**fields))) as events,
-    ):
-        async for event in events:
-            assert (event.notice is not None) == bool(event.problem)
-            into.append(event)
-    return into
 
 
 def texts(events: list[LogEvent]) -> list[str]:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import SecretId, replace
+from skep.domain.base import NodeId, SecretId, replace
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.manager.database.store.core.transaction import Transaction
-from tests.unit.manager.api.logs.streaming import Harness, run_scenario
-from tests.unit.manager.api.logs.test_retained import ONCE, W1, read_events
+from tests.unit.manager.api.logs.streaming import Harness, read_events, run_scenario
 
 LOGGED, OTHER = "first-harmless-value", "other-harmless-value"
 USE = FileReference(id="k1", name="key", target="key", is_mounted=False)
@@ -35,14 +34,14 @@ def read_as(role: UserRole, secret: str, user: str = "nobody") -> list[tuple[lis
         await harness.update(prepare)
         client = harness.world.network.identity("client")
         client.identity = replace(client.identity, role=role.certificate_role, name="anna")
-        harness.machines[W1].write("t-w1", 2, f"GET /{LOGGED}")
+        harness.machines[NodeId("w1")].write("t-w1", 2, f"GET /{LOGGED}")
         for pattern in ("", LOGGED, "redacted"):
             events = await read_events(harness, tasks=("t-w1",), hide_secrets=True, pattern=pattern)
             responses.extend(([line.text for line in e.lines], e.problem) for e in events)
         events = await read_events(harness, tasks=("t-w1",), pattern="GET")
         responses.extend(([line.text for line in e.lines], e.problem) for e in events)
 
-    run_scenario(body, ONCE)
+    run_scenario(body, range(1))
     return responses
 
 

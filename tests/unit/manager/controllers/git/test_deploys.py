@@ -24,10 +24,10 @@ from skep.manager.controllers.git.actor import GitController
 from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.workloads.images.core.digests import Resolution
 from tests.support.inprocess.agents import Exit, Hold
+from tests.support.inprocess.checklist import set_attributes
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 from tests.support.ui import plan_and_apply
-from tests.unit.cli.test_public_ports import set_attributes
 from tests.unit.manager.controllers.git.following import Following, compose
 
 NOTE = "deploys from Git are paused for stack shop"

@@ -238,7 +238,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "TaskActivity": {MATCHED: "task_id", SCALAR: "is_idle"},
     "FollowRequest": {
         MATCHED: "format cluster_id node_id applied_version instance_id address boot_id",
-        SCALAR: "has_labels",
+        SCALAR: "has_labels obeys_port_access",
         NESTED: "position",
     },
     "PathReport": {NESTED: "failures relays", VALIDATED: "unlisted"},
