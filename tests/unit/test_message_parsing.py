@@ -44,6 +44,7 @@ WORDING_ONLY = {
     "manager/controllers/git/core/attempts.py:classify_error",
     "manager/controllers/git/core/stack_files.py:read_stack",
     "skep/cli/cluster/deletion.py:send_confirmed",
+    "skep/cli/cluster/deletion.py:send_publishing",
     "skep/ui/changes.py:plan_or_apply",
     "skep/cli/commands/follow.py:_describe_error",
     "skep/explain/following.py:_to_finding",
