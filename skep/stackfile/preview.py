@@ -33,6 +33,7 @@ _NAME = Pattern("[a-z0-9](?:[a-z0-9-]{0,30}[a-z0-9])?")
 _TEXT = r"`[^`]*`|\"(?:[^\"\\]|\\.)*\""
 _HOSTS = Pattern(rf"\b(Host(?:Header|Regexp)?)\(((?:{_TEXT}|[\s,])*)\)", re.IGNORECASE)
 _ROUTER = Pattern(r"(traefik\.http\.routers\.[^.]+\.)(.+)", re.IGNORECASE)
+_PRIORITY = Pattern("[0-9]{1,18}")
 
 OwnedObjects = Collection[tuple[str, str]]
 """The (kind, name) pairs of the objects that a stack owns, as in `ParsedStack.locations`."""
@@ -171,18 +172,27 @@ def _labels(labels: Pairs, name: str) -> Pairs:
     """Rewrite the host names in Traefik router rules for a preview.
 
     A router that lists certificate domains gets a certificate for the hosts in its rule instead.
+    Priorities default to the length of the rule, so all grow as if by one prefix. Otherwise, a
+    router with several hosts could overtake one that protects a path.
     """
     rewritten: dict[str, str] = {}
+    priorities: dict[str, str] = {}
+    given = {key.lower(): (key, value) for key, value in labels}
     for key, value in labels:
         router = _ROUTER.fullmatch(key) if key.lower().startswith(LABEL_PREFIX) else None
         field = router[2].lower() if router else ""
         if router and field.startswith("tls.domains"):
             rewritten.setdefault(f"{router[1]}tls", "true")
-        elif field == "rule":
+        elif router and field == "rule":
             rewritten[key] = _HOSTS.sub(lambda match: _matcher(match, name), value)
+            label, text = given.get(f"{router[1].lower()}priority", (f"{router[1]}priority", "0"))
+            if _PRIORITY.fullmatch(text):
+                priority = (int(text) or len(value)) + len(f"{name}.")
+                if priority != (int(text) or len(rewritten[key])):
+                    priorities[label] = str(priority)
         else:
             rewritten[key] = value
-    return pairs(rewritten)
+    return pairs(rewritten | priorities)
 
 
 def _matcher(match: re.Match[str], name: str) -> str:

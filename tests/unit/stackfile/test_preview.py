@@ -102,6 +102,9 @@ def test_preview_of_simple_stack_differs_only_by_name() -> None:
 def test_traefik_label_hosts_are_prefixed_with_preview_name() -> None:
     stack = read_preview([StackText("a.yml", PROXIED)], READ_OPTIONS, "x")
     assert dict(stack.spec.services[0].labels) == {
+        # The lengths of the original rules and of one prefix, which keeps the routers in order.
+        "traefik.http.routers.web.priority": "48",
+        "traefik.http.routers.re.priority": "58",
         "traefik.http.routers.web.rule": "Host(`x.a.org`, `x.www.a.org`) && PathPrefix(`/a`)",
         "traefik.http.routers.web.tls": "true",
         "traefik.http.routers.re.rule": (
