@@ -39,6 +39,7 @@ _HOST_MATCHER = Pattern(r"(Host|HostRegexp)\(`(.*)`\)", re.DOTALL)
 _HOST_LENGTH_LIMIT = 253
 # Traefik priorities are 64-bit integers, and `int` raises ValueError for thousands of digits.
 _DIGITS_LIMIT = 20
+_PRIORITY = Pattern(rf"[+-]?[0-9]{{1,{_DIGITS_LIMIT}}}")
 # Traefik repeats a name in about 17 lines of every metric series.
 _NAME_LIMIT = 80
 _DIGEST_LENGTH = 16
@@ -59,23 +60,34 @@ class Claimant(Record, frozen=True):
     claims: tuple[Claim, ...] = ()
 
 
+class Router(Record, frozen=True):
+    """A Traefik router, as defined by a service's labels."""
+
+    name: str
+    entry_points: frozenset[str]
+    priority: str
+    is_redirect: bool
+    has_tls: bool
+    requests: tuple[Requests, ...]
+    rule: str
+    is_old_syntax: bool
+    middlewares: tuple[str, ...]
+    """The middlewares that it refers to, including those of its load balancer."""
+
+    @property
+    def effective_priority(self) -> int:
+        """The priority that Traefik uses, which defaults to the length of the rule."""
+        return (int(self.priority) if _PRIORITY.fullmatch(self.priority) else 0) or len(self.rule)
+
+
 class Conflict(Record, frozen=True):
     """A routing conflict, in which `router` of service `loser` is shadowed by service `winner`."""
 
     requests: str
     winner: str
     loser: str
-    router: str
-
-
-class _Router(Record, frozen=True):
-    name: str
-    entry_points: frozenset[str]
-    priority: str
-    is_redirect: bool
-    requests: tuple[Requests, ...]
-    rule_length: int
-    is_old_syntax: bool
+    router: Router
+    winning_router: Router
 
 
 def to_claimant(service: Service) -> Claimant:
@@ -116,7 +128,7 @@ def open_routes_of(spec: ServiceSpec) -> frozenset[tuple[object, ...]]:
             router.is_old_syntax,
             router.priority,
             # Traefik's default priority, which also replaces a priority of 0.
-            0 if router.priority.startswith(tuple("123456789")) else router.rule_length,
+            0 if router.priority.startswith(tuple("123456789")) else len(router.rule),
         )
         for router, requests in _list_open_routes(routing_of(spec).labels)
     )
@@ -152,16 +164,16 @@ def list_requests_for(spec: ServiceSpec, host: str) -> list[str]:
 
 
 @functools.lru_cache(_CACHE_SIZE)
-def _list_open_routes(labels: Pairs) -> tuple[tuple[_Router, Requests], ...]:
+def _list_open_routes(labels: Pairs) -> tuple[tuple[Router, Requests], ...]:
     return tuple(
         (router, requests)
-        for router in _routers(labels)
+        for router in read_routers(labels)
         for requests in router.requests
         if not any(map(_HOST.fullmatch, requests))
     )
 
 
-def _match_host(router: _Router, requests: Requests, host: str) -> bool | None:
+def _match_host(router: Router, requests: Requests, host: str) -> bool | None:
     """Return whether a host meets a route's conditions on hosts, or None if that is unknown."""
     from skep.domain.spec import patterns
 
@@ -185,36 +197,38 @@ def count_routes(spec: ServiceSpec) -> int:
     larger. An HTTP route has one alternative, or two with TLS.
     """
     routing = routing_of(spec)
-    return max(len(routing.hosts), sum(len(router.requests) for router in _routers(routing.labels)))
+    return max(
+        len(routing.hosts), sum(len(router.requests) for router in read_routers(routing.labels))
+    )
 
 
 @functools.lru_cache(_CACHE_SIZE)
 def _hosts_of(routing: Routing) -> frozenset[str]:
     return frozenset(routing.hosts) | {
         next((match[1] for key in requests if (match := _HOST.fullmatch(key))), ALL_HOSTS)
-        for router in _routers(routing.labels)
+        for router in read_routers(routing.labels)
         for requests in router.requests
     }
 
 
 def find_conflicts(claimants: Iterable[Claimant]) -> list[Conflict]:
     """Return the routing conflicts between services."""
-    routers_by_key: defaultdict[str, list[tuple[Claimant, _Router]]] = defaultdict(list)
+    routers_by_key: defaultdict[str, list[tuple[Claimant, Router]]] = defaultdict(list)
     for candidate in claimants:
-        for router in _routers(candidate.labels):
+        for router in read_routers(candidate.labels):
             for key in dict.fromkeys(map(key_of, router.requests)):
                 routers_by_key[key].append((candidate, router))
     results = []
     for key, routers in routers_by_key.items():
         if len({candidate.name for candidate, _ in routers}) == 1:
             continue
-        winners: list[tuple[Claimant, _Router]] = []
+        winners: list[tuple[Claimant, Router]] = []
         for entry in _rank_routers(key, routers):
             winner = next((earlier for earlier in winners if _excludes(earlier, entry)), None)
             if winner is None:
                 winners.append(entry)
             else:
-                results.append(Conflict(key, winner[0].name, entry[0].name, entry[1].name))
+                results.append(Conflict(key, winner[0].name, entry[0].name, entry[1], winner[1]))
     return results
 
 
@@ -227,8 +241,8 @@ def _owner(candidate: Claimant) -> str:
 
 
 def _rank_routers(
-    key: str, routers: Collection[tuple[Claimant, _Router]]
-) -> list[tuple[Claimant, _Router]]:
+    key: str, routers: Collection[tuple[Claimant, Router]]
+) -> list[tuple[Claimant, Router]]:
     """Sort routers by precedence: first by the age of their owner's claim, then by priority.
 
     The oldest claim and the highest priority come first. Traefik's default priority is the length
@@ -238,7 +252,7 @@ def _rank_routers(
     owners = dict.fromkeys(_owner(entry) for entry, _ in by_age)
     positions = {owner: position for position, owner in enumerate(owners)}
 
-    def rank(entry: tuple[Claimant, _Router]) -> tuple[int, int]:
+    def rank(entry: tuple[Claimant, Router]) -> tuple[int, int]:
         priority = entry[1].priority
         number = int(priority) if priority.isdecimal() and len(priority) <= _DIGITS_LIMIT else 0
         return positions[_owner(entry[0])], -(number or len(key))
@@ -252,7 +266,7 @@ def _since_ns(key: str, candidate: Claimant) -> int:
     )
 
 
-def _excludes(left: tuple[Claimant, _Router], right: tuple[Claimant, _Router]) -> bool:
+def _excludes(left: tuple[Claimant, Router], right: tuple[Claimant, Router]) -> bool:
     """Return whether two routers that match the same requests conflict.
 
     Routers of different services conflict if they share an entry point. On different entry points,
@@ -268,11 +282,13 @@ def _excludes(left: tuple[Claimant, _Router], right: tuple[Claimant, _Router]) -
 
 
 def _keys(labels: Pairs) -> set[str]:
-    return {key_of(requests) for router in _routers(labels) for requests in router.requests}
+    return {key_of(requests) for router in read_routers(labels) for requests in router.requests}
 
 
 @functools.lru_cache(_CACHE_SIZE)
-def _routers(labels: Pairs) -> tuple[_Router, ...]:
+def read_routers(labels: Pairs) -> tuple[Router, ...]:
+    """Return the routers that the labels of a `Routing` define."""
+    balancers: dict[str, str] = {}
     fields: defaultdict[str, dict[str, str]] = defaultdict(dict)
     redirects = {TO_HTTPS}
     for label, value in labels:
@@ -281,8 +297,16 @@ def _routers(labels: Pairs) -> tuple[_Router, ...]:
             fields[name][field] = value
         elif label.startswith(_MIDDLEWARES) and ".redirect" in label.lower():
             redirects.add(label.split(".")[3])
+        elif label.startswith(_SERVICES) and label.endswith(".middlewares"):
+            balancers[label.split(".")[3]] = value
+
+    def list_middlewares(router: Mapping[str, str]) -> tuple[str, ...]:
+        # Traefik lets a router omit the name of its only load balancer.
+        service = router.get("service", next(iter(balancers), "")).removesuffix("@swarm")
+        return split_references(f"{router.get('middlewares', '')},{balancers.get(service, '')}")
+
     return tuple(
-        _Router(
+        Router(
             name=name,
             entry_points=frozenset(router.get("entrypoints", "").split(",")),
             priority=router.get("priority", ""),
@@ -290,25 +314,35 @@ def _routers(labels: Pairs) -> tuple[_Router, ...]:
                 used.partition("@")[0].strip() in redirects or "redirect" in used.lower()
                 for used in router.get("middlewares", "").split(",")
             ),
+            has_tls="tls" in router,
             requests=alternatives(router["rule"]),
-            rule_length=len(router["rule"]),
+            rule=router["rule"],
             is_old_syntax=router.get("rulesyntax") == "v2",
+            middlewares=list_middlewares(router),
         )
         for name, router in fields.items()
         if "rule" in router
     )
 
 
+def split_references(value: str) -> tuple[str, ...]:
+    """Return the names in a label's list of middlewares."""
+    return tuple(filter(None, (item.strip().removesuffix("@swarm") for item in value.split(","))))
+
+
 def drop_lost_requests(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pairs:
     """Return a service's labels with the requests in `lost` removed from its routers' rules.
 
-    `lost` contains (router name, request key) pairs.
+    `lost` contains (router name, request key) pairs. The routers keep their priorities, so that a
+    shorter rule does not lose its remaining requests to a broader one.
     """
-    rules = {}
-    for router in _routers(labels):
+    rules, priorities = {}, {}
+    for router in read_routers(labels):
         remaining = [r for r in router.requests if (router.name, key_of(r)) not in lost]
         if len(remaining) < len(router.requests):
             rules[router.name] = rule_of(remaining)
+            if remaining:
+                priorities[f"{_ROUTERS}{router.name}.priority"] = str(router.effective_priority)
     if not rules:
         return labels
     result = {}
@@ -318,7 +352,7 @@ def drop_lost_requests(labels: Pairs, lost: Collection[tuple[str, str]]) -> Pair
             result[label] = value
         elif rules[name]:
             result[label] = rules[name] if field == "rule" else value
-    return pairs(result)
+    return pairs(result | priorities)
 
 
 def list_requests(labels: Pairs) -> tuple[str, ...]:
@@ -334,7 +368,7 @@ def host_of(key: str) -> str:
 
 def drop_requests(labels: Pairs, keys: Collection[str]) -> Pairs:
     """Return a service's labels without the routes for the requests with these keys."""
-    routers = _routers(labels) if keys else ()
+    routers = read_routers(labels) if keys else ()
     return drop_lost_requests(labels, {(router.name, key) for router in routers for key in keys})
 
 
@@ -352,7 +386,7 @@ def add_requests(labels: Pairs, earlier: Pairs, keys: Collection[str]) -> Pairs:
 
     for label, value in earlier:
         *_, kinds, name, field = label.split(".", 4)
-        if (last := field.rpartition(".")[2]) in ("middlewares", "service"):
+        if (last := field.rpartition(".")[2].lower()) in ("middlewares", "service"):
             value = ",".join(rename(last.removesuffix("s"), used) for used in value.split(","))
         result[f"traefik.http.{kinds}.{name}{_EARLIER}.{field}"] = value
     return pairs(result)
@@ -364,7 +398,7 @@ def _name_balancer(labels: Pairs) -> Pairs:
     if len(names) != 1:
         return labels
     [name] = names
-    defaults = {f"{_ROUTERS}{router.name}.service": name for router in _routers(labels)}
+    defaults = {f"{_ROUTERS}{router.name}.service": name for router in read_routers(labels)}
     return pairs(defaults | dict(labels))
 
 
@@ -375,7 +409,7 @@ def resolve_claims(claimants: Collection[Claimant]) -> Mapping[str, Pairs]:
     """
     lost: defaultdict[str, set[tuple[str, str]]] = defaultdict(set)
     for item in find_conflicts(claimants):
-        lost[item.loser].add((item.router, item.requests))
+        lost[item.loser].add((item.router.name, item.requests))
     rows = sorted(claimants, key=lambda item: (item.created_at_ns, item.name))
     defined: dict[tuple[str, str], ServiceId] = {}
     for row in rows:
@@ -416,7 +450,7 @@ def _qualify_names(
     result = {}
     for label, value in labels:
         *_, kinds, name, field = label.split(".", 4)
-        last = field.rpartition(".")[2]
+        last = field.rpartition(".")[2].lower()
         if last in ("middlewares", "service"):
             used = (reference.strip().removesuffix("@swarm") for reference in value.split(","))
             value = ",".join(qualify(last.removesuffix("s"), reference) for reference in used)

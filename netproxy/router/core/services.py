@@ -12,12 +12,12 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from skep.domain.base import ServiceId, replace
-from skep.domain.claims import Claimant, resolve_claims
+from skep.domain.base import ServiceId, pairs, replace
+from skep.domain.claims import Claimant, read_routers, resolve_claims
 from skep.domain.ingress import APPLIED_PATH, PING
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
 from skep.domain.spec.canary import BUCKETS
-from skep.domain.spec.routing import HTTP, HTTPS, TO_HTTPS
+from skep.domain.spec.routing import COMMON_REDIRECT, HTTP, HTTPS, NO_BACKEND, REFUSE, TO_HTTPS
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.holding import HOLDER_HOST, HeldService
 from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
@@ -30,14 +30,13 @@ API_VERSION = "1.44"
 CHALLENGES = "/.well-known/acme-challenge/"
 LOOPBACK = "127.0.0.1"
 _NETWORK = "skep"
-# Stack files written for a standalone Traefik often use this middleware without defining it.
-_COMMON_REDIRECT = "https-redirect"
 _MIDDLEWARES = "traefik.http.middlewares."
 _ROUTERS = "traefik.http.routers."
 _SERVICES = "traefik.http.services."
 _PORT = ".loadbalancer.server.port"
 _OWN, _APPLIED, _RETRY, _PURGED = "skep", "skep-applied", "skep-retry", "skep-purged"
 _METRICS = "observability.metrics"
+_MATCHING_FIELDS = ("rule", "rulesyntax", "entrypoints", "tls")
 # Retry limit for a request that has not reached any task yet. Concurrent requests also advance the
 # load balancer, so a retry may pick the same task again.
 _ATTEMPTS = 10
@@ -98,6 +97,7 @@ def build_listing(  # noqa: PLR0913 - independent inputs
     targets, limiter = tuple(targets), limiter or SeriesLimiter()
     services = [target.service for target in targets]
     labels_of = _resolve_labels(services, limiter)
+    guards = _guard_routers(labels_of.values())
     splitters = {
         row.name: Splitter(
             row.service_id, limiter.suffix_of(row.service_id), labels_of[row.name], row.split
@@ -123,7 +123,7 @@ def build_listing(  # noqa: PLR0913 - independent inputs
     ids = frozenset(entry["ID"] for entry in listed)
     if purged := limiter.list_purged(services):
         listed.append(_service(_PURGED, _PURGED, _define(purged, own_ports.closed), LOOPBACK))
-    builtin = _builtin_labels(own_ports.responder, sorted(challenges))
+    builtin = _builtin_labels(own_ports.responder, sorted(challenges)) | guards
     digest = hashlib.sha256(_encoded([listed, builtin, buckets])).hexdigest()[:16]
     if digest == before.digest:
         return before
@@ -155,6 +155,30 @@ def _resolve_labels(
     return labels_of
 
 
+def _guard_routers(services: Collection[dict[str, str]]) -> dict[str, str]:
+    """Return the labels of routers that refuse the requests of any router that Traefik drops.
+
+    Traefik drops a router if one of its middlewares is missing or invalid, and then passes its
+    requests to the next matching router. A guard has the same rule, and the next lower priority.
+    To leave a gap for it, the priorities in `services` are replaced by even numbers in their order.
+    Traefik breaks ties at random, so here they go to guarded routers, and then to those with TLS.
+    """
+    routers = [(labels, router) for labels in services for router in read_routers(pairs(labels))]
+    guarded = {router.name for _, router in routers if {*router.middlewares} - {TO_HTTPS}}
+    keys = {r.name: (r.effective_priority, r.name in guarded, r.has_tls) for _, r in routers}
+    ranks = {key: 2 * rank for rank, key in enumerate(sorted(set(keys.values())), 1)}
+    guards: dict[str, str] = {}
+    for labels, router in routers if guarded else ():
+        prefix, rank = f"{_ROUTERS}{router.name}", ranks[keys[router.name]]
+        labels[f"{prefix}.priority"] = str(rank)
+        if router.name in guarded:
+            fields = {field: labels.get(f"{prefix}.{field}") for field in _MATCHING_FIELDS}
+            fields |= {"priority": str(rank - 1), "middlewares": REFUSE, "service": NO_BACKEND}
+            fields[_METRICS] = "false"
+            guards |= {f"{prefix}-guard.{field}": text for field, text in fields.items() if text}
+    return guards
+
+
 def _plain_service(
     target: Target, labels: dict[str, str], closed_port: int
 ) -> Iterator[dict[str, Any]]:
@@ -167,12 +191,12 @@ def _plain_service(
             # Make Traefik respond with 502. It would respond with 404 for an unknown service.
             addresses, labels = (LOOPBACK,), labels | _ports(labels, closed_port)
         yield from (_service(service.service_id, service.name, labels, at) for at in addresses)
-    elif middlewares := dict(_middlewares(labels.items())):
-        # Other services use these middlewares. Traefik reads them only if the service also has a
-        # router and a port.
-        middlewares |= _router(service.service_id, f"Path(`/{service.service_id}`)")
-        middlewares[f"{_SERVICES}{service.service_id}{_PORT}"] = str(closed_port)
-        yield _service(service.service_id, service.name, middlewares, LOOPBACK)
+    elif rest := {key: text for key, text in labels.items() if not key.startswith(_SERVICES)}:
+        # These are middlewares for other services, and routers without a backend. Traefik reads
+        # them only if the service also has a router and a port.
+        rest |= _router(service.service_id, f"Path(`/{service.service_id}`)")
+        rest[f"{_SERVICES}{service.service_id}{_PORT}"] = str(closed_port)
+        yield _service(service.service_id, service.name, rest, LOOPBACK)
 
 
 def _define(names: Iterable[Name], closed_port: int) -> dict[str, str]:
@@ -285,17 +309,15 @@ def _router(name: str, rule: str) -> dict[str, str]:
     }
 
 
-def _middlewares(labels: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
-    return (pair for pair in labels if pair[0].lower().startswith(_MIDDLEWARES))
-
-
 def _builtin_labels(port: int, tokens: list[str]) -> dict[str, str]:
     """Return the labels for the built-in middlewares and the ACME challenge route."""
     labels: dict[str, str] = {}
-    for name in (TO_HTTPS, _COMMON_REDIRECT):
+    for name in (TO_HTTPS, COMMON_REDIRECT):
         redirect = f"{_MIDDLEWARES}{name}.redirectscheme"
         labels |= {f"{redirect}.scheme": "https", f"{redirect}.permanent": "true"}
     labels[f"{_MIDDLEWARES}{_RETRY}.retry.attempts"] = str(_ATTEMPTS)
+    # No client has the broadcast address.
+    labels[f"{_MIDDLEWARES}{REFUSE}.ipallowlist.sourcerange"] = "255.255.255.255/32"
     router = f"{_ROUTERS}{_OWN}"
     rule = " || ".join(f"Path(`{CHALLENGES}{token}`)" for token in tokens)
     return labels | {

@@ -265,7 +265,7 @@ def find_unsafe_router_label(label: tuple[str, str]) -> str:
     if field.endswith(".scheme") and path[1] == "services":
         is_allowed &= value in _SCHEMES
     if path[-1] in ("service", "middlewares"):
-        # Routers to Traefik's internal services are dropped anyway.
+        # Routers to Traefik's internal services are dropped, except for one that does nothing.
         is_internal = path[-1] == "service" and value.endswith("@internal")
         providers = {item.strip().partition("@")[2] for item in value.split(",")}
         is_allowed &= is_internal or providers <= {"", "swarm", "docker"}

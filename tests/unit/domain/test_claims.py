@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from skep.domain.base import ServiceId, pairs, replace
 from skep.domain.claims import Claimant, claims_after, find_conflicts, resolve_claims, to_claimant
 from skep.domain.rows.objects import Service
-from skep.domain.spec.routing import routing_of
+from skep.domain.spec.routing import REFUSE, routing_of
 from skep.domain.spec.rules import Claim, alternatives, format_requests, key_of, rule_of
 from skep.domain.spec.service import HttpRoute, RouteTls, RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stacklabel import STACK_LABEL, labeled_stack
@@ -41,7 +41,7 @@ def conflicts_of(*specs: ServiceSpec) -> set[tuple[str, str, str]]:
     """Return (requests, winner, loser) for each conflict among services created in this order."""
     claimants = [to_claimant(service(item, index)) for index, item in enumerate(specs)]
     conflicts = find_conflicts(claimants)
-    assert {*conflicts} == {*find_conflicts(claimants[::-1])}, (
+    assert {*map(repr, conflicts)} == {*map(repr, find_conflicts(claimants[::-1]))}, (
         "the result depends on the input order"
     )
     return {(format_requests(item.requests), item.winner, item.loser) for item in conflicts}
@@ -141,6 +141,8 @@ def test_router_receives_only_rules_that_won() -> None:
         spec("z", HttpRoute(host="shop.org", path="/a")), both, spec("a", SHOP)
     )
     assert labels["both"][f"{R}.web-id1.rule"] == "Host(`b.org`) && PathPrefix(`/a/`)"
+    # It keeps the priority of its whole rule, so that a broader router cannot overtake it.
+    assert labels["both"][f"{R}.web-id1.priority"] == str(len(both.labels[0][1]))
     assert labels["a"][f"{R}.a-0-id2.rule"] == "Host(`shop.org`)"
     labels = router_labels_of(spec("z", SHOP), spec("a", SHOP))
     assert not any(label.startswith(R) for label in labels["a"])
@@ -276,7 +278,8 @@ def test_labels_with_custom_tls_options_are_not_served(options: str, is_served: 
         f"{R}.admin.TLS.options": options,
     }
     routing = routing_of(replace(spec("a"), labels=pairs(labels)))
-    assert (bool(routing.labels), bool(routing.notes)) == (is_served, not is_served)
+    assert (bool(routing.ports), bool(routing.hazards)) == (is_served, not is_served)
+    assert dict(routing.labels).get(f"{R}.admin.middlewares") == (None if is_served else REFUSE)
 
 
 def test_router_keeps_labels_that_spell_its_name_differently() -> None:

@@ -75,12 +75,22 @@ def test_entry_points(names: str, tls: str, expected: str) -> None:
         ("Host(`a.org`) && PathPrefix(`/x`)", ("a.org",), False),
         ("HostRegexp(`{any:.+}.a.org`)", (), True),
         ("Host(`a.org`) && Headers(`X`, `1`)", ("a.org",), True),
+        ("HostHeader(`a.org`)", ("a.org",), True),
+        ("Host(`a.org`) && Query(`admin=1`)", ("a.org",), True),
+        ("Host(`a.org`) && Query(`next`, `a=b`)", ("a.org",), False),
+        ("HostRegexp(`^[a-z]{2,3}[.]a[.]org$`)", (), False),
     ],
 )
 def test_traefik_v2_rules_are_marked(rule: str, hosts: tuple[str, ...], is_v2: bool) -> None:
     routing = routing_for(rule=rule)
     assert routing.hosts == hosts
     assert dict(routing.labels).get(f"{R}.a.rulesyntax") == ("v2" if is_v2 else None)
+
+
+def test_explicit_rule_syntax_takes_precedence() -> None:
+    label = f"{R}.a.rulesyntax"
+    assert (label, "v2") in routing_for(rule="HostRegexp(`a.org`)", ruleSyntax="v2").labels
+    assert label not in dict(routing_for(rule="Path(`/{a}`)", ruleSyntax="v3").labels)
 
 
 def test_tls_domains_override_rule_hosts() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -98,10 +99,14 @@ def snapshot(
 
 
 async def send_requests(
-    host: str, count: int, name: bytes = b"a.org", path: bytes = b"/"
+    host: str,
+    count: int,
+    name: bytes = b"a.org",
+    path: bytes = b"/",
+    tls: ssl.SSLContext | None = None,
 ) -> set[bytes]:
     """Send `count` requests on one connection and return the distinct status lines."""
-    reader, writer = await asyncio.open_connection(host, HTTP_PORT)
+    reader, writer = await asyncio.open_connection(host, HTTPS_PORT if tls else HTTP_PORT, ssl=tls)
     status_lines = set()
     for _ in range(count):
         writer.write(b"POST %b HTTP/1.1\r\nHost: %b\r\nContent-Length: 2\r\n\r\nhi" % (path, name))

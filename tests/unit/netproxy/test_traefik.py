@@ -35,6 +35,12 @@ def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(scenario(), LIMIT_S))
 
 
+def insecure_tls() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
 def test_connections_to_tasks_are_reused(tmp_path: Path) -> None:
     async def scenario() -> None:
         web = await Web().start()
@@ -182,13 +188,11 @@ def test_body_may_take_longer_than_headers(tmp_path: Path) -> None:
         (f"entryPoints.{name}.transport.respondingTimeouts.readTimeout", "1s")
         for name in ("web", "websecure")
     ]
-    insecure_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    insecure_tls.check_hostname, insecure_tls.verify_mode = False, ssl.CERT_NONE
 
     async def scenario() -> None:
         web = await Web().start()
         async with routing(tmp_path, [web], *limits) as (_, host):
-            for port, tls in ((HTTP_PORT, None), (HTTPS_PORT, insecure_tls)):
+            for port, tls in ((HTTP_PORT, None), (HTTPS_PORT, insecure_tls())):
                 upload = await asyncio.open_connection(host, port, ssl=tls)
                 upload[1].write(b"POST / HTTP/1.1\r\nHost: a.org\r\nContent-Length: 2\r\n\r\n1")
                 endless = await asyncio.open_connection(host, port, ssl=tls)
@@ -201,5 +205,71 @@ def test_body_may_take_longer_than_headers(tmp_path: Path) -> None:
                 assert await upload[0].readline() == b"HTTP/1.1 200 OK\r\n"
                 for _, writer in (upload, endless, silent):
                     writer.close()
+
+    run_scenario(scenario)
+
+
+ADMIN = {
+    "routers.admin.rule": "Host(`b.org`) && PathPrefix(`/admin`)",
+    "routers.admin.entrypoints": "web",
+    "routers.admin.middlewares": "auth",
+}
+PASSWORD = {"middlewares.auth.basicauth.users": "nobody:x"}
+
+
+def test_requests_of_a_dropped_router_do_not_reach_a_broader_one(tmp_path: Path) -> None:
+    cases: tuple[tuple[dict[str, str], bytes], ...] = (
+        (PASSWORD, b"401"),
+        ({}, b"403"),
+        ({"middlewares.auth.chain.middlewares": "missing"}, b"403"),
+        ({"middlewares.auth.basicauth.usersfile": str(tmp_path / "missing")}, b"403"),
+        ({**PASSWORD, "middlewares.other.unheard.of": "1"}, b"403"),
+        ({**PASSWORD, "routers.admin.service": "missing"}, b"403"),
+        ({"routers.admin.middlewares": "", "routers.admin.service": "noop@internal"}, b"418"),
+        # The broader router has precedence, as it would in the original.
+        ({"routers.admin.priority": "12"}, b"200"),
+        # It has the same priority.
+        ({"routers.admin.priority": "13"}, b"403"),
+        ({**PASSWORD, "routers.admin.priority": "13"}, b"401"),
+    )
+
+    async def scenario() -> None:
+        web = await Web().start()
+        async with routing(tmp_path, [web]) as (server, host):
+            for number, (labels, status) in enumerate(cases):
+                others = (
+                    service("site", web, **{"routers.a.rule": "Host(`b.org`)"}),
+                    service("admin", web, **{"routers.a.rule": "Host(`c.org`)", **ADMIN, **labels}),
+                    service("marker", web, **{"routers.a.rule": f"Host(`{number}.org`)"}),
+                )
+                await server.update(snapshot(2 + number, web, others=others))
+                await wait_until_routed(host, b"%d.org" % number)
+                [line] = await send_requests(host, 1, b"b.org", b"/admin")
+                assert line.split()[1] == status, labels
+                assert await send_requests(host, 1, b"b.org") == OK
+
+    run_scenario(scenario)
+
+
+def test_redirect_without_tls_does_not_take_https_requests(tmp_path: Path) -> None:
+    labels, hosts = dict(PASSWORD), [f"{number}.org" for number in range(10)]
+    for number, name in enumerate(hosts):
+        # Traefik breaks ties by chance or by name, so both orders occur.
+        plain, secure = (f"routers.{letter}{number}" for letter in ("pq", "qp")[number % 2])
+        for router, middleware in ((plain, "https-redirect"), (secure, "auth")):
+            labels[f"{router}.rule"] = f"Host(`{name}`)"
+            labels[f"{router}.entrypoints"] = "web,websecure"
+            labels[f"{router}.middlewares"] = middleware
+        labels[f"{secure}.tls"] = "true"
+
+    async def scenario() -> None:
+        web = await Web().start()
+        async with routing(tmp_path, [web]) as (server, host):
+            shop = service("shop", web, **labels, **{"routers.a.rule": "Host(`b.org`)"})
+            await server.update(snapshot(2, web, others=(shop,)))
+            await wait_until_routed(host, b"b.org")
+            for name in hosts:
+                lines = await send_requests(host, 1, name.encode(), tls=insecure_tls())
+                assert lines == {b"HTTP/1.1 401 Unauthorized"}
 
     run_scenario(scenario)

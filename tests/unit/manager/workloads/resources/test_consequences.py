@@ -82,10 +82,10 @@ def test_routes_cause_a_warning_until_ingress_is_enabled() -> None:
 
 
 def test_ignored_traefik_labels_cause_a_warning_once_ingress_is_enabled() -> None:
-    store, new = cluster(), read("labels: ['traefik.http.routers.a.tls.options=mtls@file']")
+    store, new = cluster(), read("labels: ['traefik.frontend.rule=Host:a.org']")
     assert notes(store, new, new) == ""
     enable_ingress(store)
-    assert "shop_a: its Traefik labels are ignored because tls.options" in notes(store, new, new)
+    assert "shop_a: Traefik 1 labels are ignored" in notes(store, new, new)
 
 
 def test_traefik_labels_cause_a_warning_unless_a_proxy_may_read_them() -> None:
