@@ -15,8 +15,9 @@ from skep.domain.claims import (
     serves_by_wildcard,
     to_claimant,
 )
+from skep.domain.ingress import is_router
 from skep.domain.rows.objects import Service
-from skep.domain.spec.routing import routing_of
+from skep.domain.spec.routing import NO_ROUTING, routing_of
 from skep.domain.spec.rules import format_requests
 from skep.domain.spec.service import ServiceSpec
 from skep.explain.storage import may_have_notes, placement_notes
@@ -39,13 +40,36 @@ def find_shadowed_routes(services: Iterable[Service]) -> dict[str, dict[str, str
 ShadowedRoutes = Mapping[str, Mapping[str, str]]
 
 
-async def fetch_shadowed_routes(services: Services, specs: Iterable[ServiceSpec]) -> ShadowedRoutes:
-    """Fetch the shadowed routes of the deployed services matching `specs`."""
-    names = {spec.name for spec in specs if routing_of(spec).labels}
+async def fetch_route_findings(
+    services: Services, specs: Iterable[ServiceSpec]
+) -> dict[str, list[Observation]]:
+    """Fetch the unprotected and shadowed routes of these services by name, for `skep why`."""
+    from skep.domain.protection import find_deployed_hazards
+    from skep.explain.services import Observation
+
+    names = {spec.name for spec in specs if routing_of(spec) != NO_ROUTING}
     if not names:
         return {}
-    shadowed = find_shadowed_routes(view.service for view in await services.list())
-    return {name: shadowed[name] for name in sorted(names & shadowed.keys())}
+    rows = [view.service for view in await services.list()]
+    shadowed = find_shadowed_routes(rows)
+    hazards = find_deployed_hazards(rows) if any(is_router(row.spec) for row in rows) else {}
+    return {
+        name: [
+            *(
+                Observation("routing", item.describe(), item.remedy)
+                for item in hazards.get(name, ())
+            ),
+            *(
+                Observation(
+                    subject=requests,
+                    message=f"these requests are routed to {winner}, which takes precedence",
+                    advice=f"use a different hostname, or remove this hostname from {winner}",
+                )
+                for requests, winner in sorted(shadowed.get(name, {}).items())
+            ),
+        ]
+        for name in names
+    }
 
 
 async def route_warnings(cluster: Cluster, specs: Iterable[ServiceSpec]) -> list[str]:
@@ -96,20 +120,6 @@ def _find_shared_hosts(
             routes = set(map(format_requests, list_requests_for(other.spec, host)))
             if routes := routes - {*shadowed.get(name, ()), *shadowed.get(other.name, ())}:
                 yield name, host, routes
-
-
-def route_findings(shadowed: ShadowedRoutes, name: str) -> list[Observation]:
-    """Return a service's shadowed routes as findings for `skep why`."""
-    from skep.explain.services import Observation
-
-    return [
-        Observation(
-            subject=requests,
-            message=f"these requests are routed to {winner}, which takes precedence",
-            advice=f"use a different hostname, or remove this hostname from {winner}",
-        )
-        for requests, winner in sorted(shadowed.get(name, {}).items())
-    ]
 
 
 async def shared_volume_warnings(cluster: Cluster, stack: ParsedStack) -> list[str]:

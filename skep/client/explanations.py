@@ -37,16 +37,14 @@ async def fetch_diagnosis_input(caller: Caller, ref: str, cli_flags: str = "") -
     view = await _find_service(services, tasks, ref)
     spec, nodes = view.service.spec, await Nodes(caller).list()
     service_tasks = await tasks.list(service=view.service.id, all=True)
-    route_findings = conflicts.route_findings(
-        await conflicts.fetch_shadowed_routes(services, [spec]), spec.name
-    )
+    route_findings = await conflicts.fetch_route_findings(services, [spec])
     return DiagnosisInput(
         view=view,
         tasks=service_tasks,
         nodes=nodes,
         revisions=await services.history(view.service.id),
         extra_findings=(
-            *route_findings,
+            *route_findings.get(spec.name, ()),
             *await _fetch_encryption_findings(caller, view, nodes),
             *_image_findings(view, await _fetch_images(caller, [view]), nodes),
             *await _fetch_findings(History(caller), view, service_tasks, nodes),
@@ -64,7 +62,7 @@ async def diagnose_stack(caller: Caller, ref: str, cli_flags: str = "") -> Stack
     tasks: dict[str, list[Task]] = {}
     for task in await Tasks(caller).list(stack=stack_view.stack.id, all=True):
         tasks.setdefault(task.service_id, []).append(task)
-    shadowed = await conflicts.fetch_shadowed_routes(
+    route_findings = await conflicts.fetch_route_findings(
         services, [view.service.spec for view in stack_view.services]
     )
     images = await _fetch_images(caller, stack_view.services)
@@ -77,7 +75,7 @@ async def diagnose_stack(caller: Caller, ref: str, cli_flags: str = "") -> Stack
                 # The diagnosis of a healthy service does not mention revisions.
                 revisions=() if is_settled(view) else await services.history(view.service.id),
                 extra_findings=(
-                    *conflicts.route_findings(shadowed, view.service.name),
+                    *route_findings.get(view.service.name, ()),
                     *_image_findings(view, images, nodes),
                     *await _fetch_encryption_findings(caller, view, nodes),
                 ),

@@ -9,9 +9,12 @@ from typing import NamedTuple
 from skep.client.conflicts import find_shadowed_routes
 from skep.domain import ingress
 from skep.domain.base import lookup
+from skep.domain.claims import host_of
 from skep.domain.messages.files import SecretView
+from skep.domain.protection import find_deployed_hazards
 from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
+from skep.domain.spec.rules import format_requests
 from skep.explain.text import to_seconds
 
 EXPIRED = "its certificate has expired, and browsers will reject it"
@@ -26,7 +29,7 @@ class HostRow(NamedTuple):
     expires_s: float | None
     """Expiration time of the certificate, or None if there is no certificate."""
     problem: str
-    """Any certificate problem or route conflict that affects the host."""
+    """Any certificate problem, route conflict or missing protection that affects the host."""
     is_own: bool = False
     """Whether the certificate is user-provided, in which case no details are available."""
 
@@ -69,6 +72,12 @@ def list_hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s
         notes += [f"{service.name}: {note}" for note in routing.notes]
     rows = []
     conflicts = _route_conflicts(services)
+    for name, hazards in find_deployed_hazards(services).items():
+        for hazard in hazards:
+            notes.append(f"{name}: {hazard.describe()}; {hazard.remedy}")
+            for key in hazard.list_requests():
+                state = "is refused" if hazard.is_refused else "may be unprotected"
+                conflicts.setdefault(host_of(key), []).append(f"{format_requests(key)} {state}")
     for host, names in sorted(users.items()):
         wildcard = certificates.get(f"*.{host.partition('.')[2]}")
         secret = certificates.get(host, wildcard) if host in secured else None
@@ -82,7 +91,9 @@ def list_hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s
                 services=tuple(names),
                 is_https=host in secured,
                 expires_s=expires_s,
-                problem="; ".join(filter(None, (expired, problem, *conflicts.get(host, ())))),
+                problem="; ".join(
+                    filter(None, (expired, problem, *dict.fromkeys(conflicts.get(host, ()))))
+                ),
                 is_own=secret is not None and lookup(secret.labels, ingress.NEXT_NS) is None,
             )
         )

@@ -192,3 +192,30 @@ def test_plan_and_deploy_name_the_stack_that_serves_part_of_a_host(shell: Shell)
         ) in shell.err
         assert "with api" not in shell.err
         assert "with hr_" not in shell.err
+
+
+def test_missing_protection_is_reported_by_every_command(shell: Shell) -> None:
+    stack = shell.file(
+        "services:\n  web:\n    command: serve\n    labels:\n"
+        "      traefik.http.routers.a.rule: Host(`a.org`)\n"
+        "      traefik.http.routers.a.middlewares: login\n"
+    )
+    assert shell.skep("ingress enable --program /opt/traefik --detach") == 0
+    for command in ("plan", "deploy"):
+        assert shell.skep(f"{command} -c {stack} -p shop") == 2
+        assert "shop.yml:" in shell.err
+        assert "uses the middleware 'login', which is not defined" in shell.err
+    remedy = shell.err.partition("any stack: skep ")[2].splitlines()[0]
+    assert shell.skep(remedy.replace("OPTION=VALUE", "basicauth.users=a:b")) == 0, shell.err
+    assert shell.skep(f"stack deploy -d -c {stack} shop") == 0
+    refused = "requests for a.org are refused"
+    assert shell.skep("service rm middlewares") == 0
+    assert refused in shell.err
+    for target in ("service/shop_web", "-p shop"):
+        shell.skep(f"why {target}")
+        assert refused in shell.out
+    shell.skep("ingress ls")
+    assert "a.org is refused" in shell.out
+    assert refused in shell.err
+    shell.skep("cluster status --format json")
+    assert "routes of shop_web are missing protection" in shell.out

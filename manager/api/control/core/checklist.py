@@ -14,6 +14,7 @@ from skep.domain.address import is_public, parse_address
 from skep.domain.base import SECOND_NS, lookup
 from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
+from skep.domain.protection import find_deployed_hazards
 from skep.domain.public_ports import PublicPorts, iter_daemon_ports
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.backups import Backup, BackupSeries, UncoveredData
@@ -304,6 +305,9 @@ def _check_https(evidence: Evidence) -> Iterator[_Finding]:
             yield _failed("host names are not served until the ingress router is enabled", enable)
         yield _passed("the ingress router is not used")
         return
+    if names := sorted(find_deployed_hazards(services)):
+        problem = f"routes of {join_names(names)} are missing protection that their labels specify"
+        yield _failed(f"{problem}; such routes can no longer be deployed", "skep ingress ls")
     certified = {row.name for row in list_expirations(view) if row.kind == "ingress"}
     if not (certified or lookup(router.spec.labels, ingress.ACME_SERVER)):
         yield _failed("the ingress router has no certificates, and does not request any", enable)

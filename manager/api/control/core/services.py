@@ -70,6 +70,7 @@ from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.resources.core.members import check_members
 from skep.manager.workloads.resources.core.networks import check_network_refs
 from skep.manager.workloads.resources.core.public_ports import PortReview, review_ports
+from skep.manager.workloads.resources.core.routes import RouteChange, check_routes
 from skep.manager.workloads.resources.core.stack_revisions import (
     list_service_history,
     resolve_number,
@@ -111,6 +112,7 @@ def create_service(
     check_backups(tx, stack, {"spec": spec})
     ports = review_ports(tx, (spec,), stack)
     ports.check(is_confirmed=request.accept_public_ports)
+    notes = check_routes(tx, RouteChange(stack, {"spec": spec}, is_partial=bool(request.stack)))
     change = StorageChange(stack=stack, specs={"spec": spec}, survey=survey, is_creation=True)
     storage = plan_storage(tx, change)
     with apply_storage(tx, storage, new_id):
@@ -119,7 +121,7 @@ def create_service(
         )
         created = add_service(tx, spec, new_id, stack_id, "spec", release=release)
         created = _check_neighbors(tx, open_update(tx, None, created), None)
-    return _with_notes(tx, created, storage, ports)
+    return _with_notes(tx, created, storage, ports, notes)
 
 
 def update_service(
@@ -153,6 +155,8 @@ def update_service(
     check_backups(tx, stack, {"spec": spec})
     ports = review_ports(tx, (spec,), stack)
     ports.check(is_confirmed=request.accept_public_ports)
+    new_stack = request.stack or revisions.stack_name(tx, replace(service, spec=spec))
+    notes = check_routes(tx, RouteChange(new_stack, {"spec": spec}, is_partial=bool(request.stack)))
     change = StorageChange(
         stack=request.stack or stack,
         specs={"spec": spec},
@@ -172,13 +176,18 @@ def update_service(
         if changed.spec == service.spec and changed.canary is not None and changed.canary.is_held:
             changed = resume(tx, changed)
         changed = _check_neighbors(tx, open_update(tx, service, changed), service.spec)
-    return _with_notes(tx, changed, storage, ports)
+    return _with_notes(tx, changed, storage, ports, notes)
 
 
 def _with_notes(
-    tx: Transaction, service: Service, storage: StoragePlan, ports: PortReview
+    tx: Transaction,
+    service: Service,
+    storage: StoragePlan,
+    ports: PortReview,
+    route_notes: Iterable[str],
 ) -> Service:
     notes = (
+        *route_notes,
         *service.notes,
         *mount_notes(storage.outcomes),
         *storage.data_notes,
@@ -226,12 +235,13 @@ def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> S
 def remove_service(tx: Transaction, request: RemoveRequest, new_id: NewId) -> RemoveResponse:
     """Mark a service for removal. It is deleted once its tasks have stopped."""
     service = find(tx, Service, request.ref)
+    notes = check_routes(tx, RouteChange(removed=(service.name,)))
     if request.stack and not service.is_removing and service.one_off is None:
         forget_service(tx, request.stack, service, new_id)
         service = find(tx, Service, service.id)
     for row in (service, *runs_of(tx, service)):
         mark_removed(tx, row)
-    return RemoveResponse(id=service.id, name=service.name)
+    return RemoveResponse(id=service.id, name=service.name, notes=notes)
 
 
 def remove_task(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
@@ -403,6 +413,7 @@ def rollback_service(
     )
     check_members(tx, change.stack, change.specs, is_rollback=True)
     ports = review_ports(tx, (restored,))
+    notes = check_routes(tx, RouteChange(change.stack, change.specs, is_rollback=True))
     copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
     storage = plan_storage(tx, change)
     with apply_storage(tx, storage, lambda: copy_id):
@@ -412,7 +423,7 @@ def rollback_service(
         rolled_back = open_update(tx, service, rolled_back, row.number)
         rolled_back = _check_neighbors(tx, rolled_back, service.spec)
         start_owners(tx, find(tx, Service, service.id))
-    return _with_notes(tx, rolled_back, storage, ports)
+    return _with_notes(tx, rolled_back, storage, ports, notes)
 
 
 def _find_rollback_target(tx: Transaction, service: Service, number: int | None) -> Revision:

@@ -66,6 +66,7 @@ from skep.manager.workloads.resources.core.networks import (
     deploy_networks,
 )
 from skep.manager.workloads.resources.core.public_ports import PortReview, review_ports
+from skep.manager.workloads.resources.core.routes import RouteChange, check_routes
 from skep.manager.workloads.resources.core.stack_revisions import (
     add_revision,
     check_git_commit,
@@ -136,6 +137,7 @@ def _deploy(
         deploy = _Deploy(tx, request, scope, new_id)
         backup_notes = deploy.check()
         ports = deploy.review_ports()
+        route_notes = deploy.check_routes()
         handovers = deploy.plan_handovers()
         storage = plan_storage(tx, deploy.describe_storage(project, survey, is_plan=is_plan))
         stack = previews.extend_lifetime(tx, deploy.write_stack(), request)
@@ -157,7 +159,7 @@ def _deploy(
         path_notes=storage.path_notes,
         data_notes=storage.data_notes,
         has_new_storage=bool(storage.confirmations),
-        spec_notes=(*response.spec_notes, *ports.list_notes(is_plan=is_plan)),
+        spec_notes=(*route_notes, *response.spec_notes, *ports.list_notes(is_plan=is_plan)),
         opens_database=bool(ports.databases) and not request.rollback,
     )
 
@@ -203,6 +205,14 @@ class _Deploy:
         """Return the public ports of the stack. Call this before anything is written."""
         spec = self._request.spec
         return review_ports(self._tx, () if self._request.run else spec.services, spec.name)
+
+    def check_routes(self) -> tuple[str, ...]:
+        """Check the routing of the specs, and return the warnings about it."""
+        request = self._request
+        if request.run:
+            return ()
+        change = RouteChange(request.spec.name, self._written, self._removed, request.rollback)
+        return check_routes(self._tx, change)
 
     def plan_handovers(self) -> tuple[PlannedHandover, ...]:
         """Record what services take over from others."""
