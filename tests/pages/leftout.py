@@ -42,6 +42,8 @@ LEFT_OUT = {
     ("volumes.md", "rsync *"): DATA_ROOT,
     ("service-logs.md", "name: shop*"): "requires rsyslog: tests/recipes/test_log_store.py has it",
     ("ingress.md", "file 4"): "an override file, which is valid only with the file that it changes",
+    ("ingress.md", "skep secret create login.cfg *"): "requires an identity provider's settings",
+    ("ingress.md", "skep service create --name login *"): "tests/traffic/test_login.py runs it",
     ("autoscaling.md", "*"): "requires load: tests/traffic/test_autoscaling.py provides it",
     ("moving-volumes.md", "*"): MOVES,
     ("rebalancing.md", "*"): "requires crowded nodes: tests/traffic/test_rebalance.py runs them",
