@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.port_access import PortAccess
-from skep.domain.rows.objects import Cluster
+from skep.domain.rows.objects import Cluster, PortAccess
 from skep.manager.database.store.core.tables import View
 
 

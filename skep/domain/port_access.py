@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 
-from skep.domain.base import Struct
 from skep.domain.options.values import BadValue
 from skep.domain.ports import format_ranges, parse_numbers, parse_ranges
+from skep.domain.rows.objects import PortAccess
 
 ALL, NONE = "all", "none"
 """The values of the setting that lift the limit, and that admit only nodes and tasks."""
@@ -22,17 +22,11 @@ FILTER_ATTRIBUTE = "network.port-filter"
 """How the node enforces the limit. Absent if it cannot."""
 
 
-class PortAccess(Struct, frozen=True, kw_only=True):
-    """A limit on the clients of published ports. Nodes and tasks can always connect."""
-
-    sources: tuple[str, ...] = ()
-    """The networks that may connect to every published port, in CIDR notation."""
-    open_ports: str = ""
-    """The published ports to which anyone may connect, such as "25,8000-8099"."""
-
-    def is_limited(self, published: int | None) -> bool:
-        """Return whether the limit applies to a port. None is a port that is yet to be assigned."""
-        return published is None or not any(published in run for run in _parse(self.open_ports))
+def is_limited(access: PortAccess | None, published: int | None) -> bool:
+    """Return whether a limit applies to a port. A port that is yet to be assigned is None."""
+    if access is None:
+        return False
+    return published is None or not any(published in run for run in _parse(access.open_ports))
 
 
 def parse_access(text: str) -> PortAccess | None:

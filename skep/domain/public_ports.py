@@ -22,8 +22,9 @@ from skep.domain.host_networks import (
 )
 from skep.domain.mesh import split_endpoint
 from skep.domain.options.constraints import are_met
-from skep.domain.port_access import FILTER_ATTRIBUTE, PortAccess, merge_networks
+from skep.domain.port_access import FILTER_ATTRIBUTE, is_limited, merge_networks
 from skep.domain.rows.nodes import Node, parse_overlay_ports
+from skep.domain.rows.objects import PortAccess
 from skep.domain.spec.service import WILDCARDS, Port, PortMode, Protocol, ServiceSpec
 from skep.domain.updates import KERNEL
 
@@ -139,7 +140,7 @@ class PublicPorts:
         # Any node that meets the constraints may get a task later.
         local = {host for n, hosts in self._listening if are_met(constraints, n) for host in hosts}
         public = [
-            PublicPort(spec.name, port, is_limited=self._is_limited(port))
+            PublicPort(spec.name, port, is_limited=is_limited(self._access, port.published))
             for port in ports
             if _is_open(port.host_ip, local if port.mode is PortMode.HOST else everywhere)
         ]
@@ -156,9 +157,6 @@ class PublicPorts:
             and not ingress.is_router(spec)
             and any(are_met(constraints, node) for node, _ in self._listening)
         )
-
-    def _is_limited(self, port: Port) -> bool:
-        return self._access is not None and self._access.is_limited(port.published)
 
     @cached_property
     def _listening(self) -> list[tuple[Node, frozenset[str]]]:

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from hypothesis import strategies as st
 
-from skep.domain import identity, mesh, port_access, principal
+from skep.domain import identity, mesh, principal
 from skep.domain import logs as retained_logs
 from skep.domain.base import NodeId, Pairs, Struct, pairs, unwrap_type
 from skep.domain.messages import (
@@ -127,7 +127,6 @@ MODULES = (
     instances,
     ledger,
     mesh,
-    port_access,
     retained_logs,
     preflight,
     planning,

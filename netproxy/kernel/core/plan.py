@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from skep.domain.base import NetworkId, NodeId, ServiceId
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry, ServiceEndpoints
 from skep.domain.messages.netproxy_errors import NetproxyError, node_error, port_error
-from skep.domain.port_access import PortAccess
 from skep.domain.rows.datapaths import PathState
+from skep.domain.rows.objects import PortAccess
 from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.probes import PathKey
 from skep.netproxy.core.snapshot import ClusterSnapshot

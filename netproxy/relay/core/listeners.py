@@ -17,6 +17,7 @@ from skep.domain.address import Address, is_loopback, parse_host
 from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints, prefer_healthy
 from skep.domain.messages.netproxy_errors import NetproxyError, port_error, service_error
+from skep.domain.port_access import is_limited
 from skep.domain.rows.objects import Vip
 from skep.domain.spec.service import WILDCARDS, Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Rejected
@@ -156,7 +157,7 @@ def close_limited(
     )
     if access is None:
         return listeners, ()
-    closed = {i.key: i for i in listeners if access.is_limited(i.port) and not is_loopback(i.host)}
+    closed = {i.key: i for i in listeners if is_limited(access, i.port) and not is_loopback(i.host)}
     reason = "closed, because the relay data plane cannot enforce the cluster's --allow-published"
     errors = (port_error(item.service_name, item.port, reason) for item in closed.values())
     return tuple(item for item in listeners if item.key not in closed), tuple(dict.fromkeys(errors))

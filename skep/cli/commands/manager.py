@@ -19,9 +19,8 @@ from skep.cli.views import manager_status
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.logs import LogRetention
-from skep.domain.port_access import PortAccess
 from skep.domain.rows.objects import Cluster as ClusterRow
-from skep.domain.rows.objects import ProcessPolicy
+from skep.domain.rows.objects import PortAccess, ProcessPolicy
 from skep.domain.rows.pool import StorageView
 from skep.explain import following
 from skep.explain.mass_loss import list_mass_loss_warnings

@@ -8,7 +8,7 @@ from typing import Any
 from skep.domain.logs import LogRetention
 from skep.domain.messages.checklist import ChecklistResult, ChecklistTopic, ClusterStatus
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
-from skep.domain.port_access import PortAccess
+from skep.domain.rows.objects import PortAccess
 from skep.explain.text import (
     ago,
     data_size,

@@ -394,16 +394,19 @@ def check_request_id(request: Struct) -> None:
 # Port conflicts within a service or stack. TCP and UDP ports with the same number do not conflict.
 def check_ports(spec: ServiceSpec, field: str) -> None:
     """Raise Rejected if a service's ports conflict with each other."""
-    published: dict[tuple[int, Protocol], list[Port]] = {}
+    published: dict[tuple[int, Protocol, bool], set[str]] = {}
     for index, port in enumerate(spec.ports):
         if port.published is None:
             continue
         _check_not_reserved(port, f"{field}.ports[{index}].published")
-        others = published.setdefault((port.published, port.protocol), [])
-        if any(ports_overlap(port, other) for other in others):
-            message = f"port {port.published}/{port.protocol.value} is published twice"
-            raise invalid_field(f"{field}.ports[{index}].published", message)
-        others.append(port)
+        # This is `ports_overlap`, in linear time.
+        for is_ipv6 in (":" in port.host_ip,) if port.host_ip else (False, True):
+            taken = published.setdefault((port.published, port.protocol, is_ipv6), set())
+            address = port.single_ip
+            if taken and (not address or "" in taken or address in taken):
+                message = f"port {port.published}/{port.protocol.value} is published twice"
+                raise invalid_field(f"{field}.ports[{index}].published", message)
+            taken.add(address)
     seen: set[ExposedPort] = set()
     for index, exposed in enumerate(spec.exposed):
         if exposed in seen:

@@ -24,10 +24,9 @@ from skep.domain.mesh import MeshLocation
 from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.preflight import ExchangeResult, ProbeExchange
 from skep.domain.messages.sleep import ActivityReport, SleepSettings
-from skep.domain.port_access import PortAccess
 from skep.domain.rows.datapaths import PathCheck, PathReport, PathSuspects
 from skep.domain.rows.nodes import MTU_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE, Node
-from skep.domain.rows.objects import Attachment, Network, Task, Vip
+from skep.domain.rows.objects import Attachment, Network, PortAccess, Task, Vip
 from skep.domain.rows.positions import StatePosition
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.rules import Claim

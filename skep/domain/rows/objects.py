@@ -31,7 +31,6 @@ from skep.domain.base import (
 from skep.domain.confidential import Confidential
 from skep.domain.logs import LogRetention
 from skep.domain.node_timeout import MIN_NODE_TIMEOUT_NS
-from skep.domain.port_access import PortAccess
 from skep.domain.principal import UNKNOWN_PRINCIPAL, DataRestriction, Principal
 from skep.domain.project import display_volume
 from skep.domain.rows.auto_updates import AutoUpdateStatus
@@ -101,6 +100,15 @@ class OperationSchedule(Struct, frozen=True, kw_only=True):
     """The value of an `OperationKind`."""
     interval_ns: int
     """The minimum time between the end of one operation and the start of the next."""
+
+
+class PortAccess(Struct, frozen=True, kw_only=True):
+    """A limit on the clients of published ports. Nodes and tasks can always connect."""
+
+    sources: tuple[str, ...] = ()
+    """The networks that may connect to every published port, in CIDR notation."""
+    open_ports: str = ""
+    """The published ports to which anyone may connect, such as "25,8000-8099"."""
 
 
 class Cluster(Object, frozen=True, kw_only=True):

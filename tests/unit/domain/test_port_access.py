@@ -9,8 +9,9 @@ from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, IPV6_ATTRIBUTE
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.endpoints import NetworkEntry
 from skep.domain.options.values import BadValue, host_ip
-from skep.domain.port_access import PortAccess, parse_access
+from skep.domain.port_access import parse_access
 from skep.domain.public_ports import with_nodes
+from skep.domain.rows.objects import PortAccess
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.core.listeners import close_limited
 from skep.netproxy.relay.core.protocol import Listener

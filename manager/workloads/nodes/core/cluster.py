@@ -14,10 +14,10 @@ from skep.domain.messages.control import UpdateClusterRequest
 from skep.domain.messages.endpoints import project_node
 from skep.domain.node_timeout import check_node_timeout
 from skep.domain.options.values import BadValue
-from skep.domain.port_access import PortAccess, parse_access
+from skep.domain.port_access import parse_access
 from skep.domain.public_ports import list_unfiltered
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Cluster, Network
+from skep.domain.rows.objects import Cluster, Network, PortAccess
 from skep.errors import Rejected, invalid_field
 from skep.explain.text import join_names
 from skep.manager.database.rpc.errors import failed_precondition

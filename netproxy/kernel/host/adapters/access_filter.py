@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from skep.domain.port_access import PortAccess
+from skep.domain.port_access import is_limited
+from skep.domain.rows.objects import PortAccess
 from skep.netproxy.kernel.host.core import access_table
 from skep.netproxy.kernel.host.core.access_table import DROPPED, FAMILY
 from skep.netproxy.kernel.nft.adapters import counter
@@ -50,7 +51,7 @@ class AccessFilter:
             self._nft.delete(self._table, FAMILY)
             self._written, self._contents, self.keys = None, [], frozenset()
             return
-        limited = frozenset(key for key in keys if access is None or access.is_limited(key.port))
+        limited = frozenset(key for key in keys if access is None or is_limited(access, key.port))
         if (access, limited) == self._written:
             return
         lines = [] if access is None else [*access_table.table_lines(self._table, access.sources)]

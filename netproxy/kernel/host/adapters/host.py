@@ -19,6 +19,7 @@ from skep.domain.address import find_subnet
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.endpoints import NodeEntry
 from skep.domain.messages.netproxy_errors import NetproxyError, node_error
+from skep.domain.port_access import is_limited
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.host.adapters import settings
 from skep.netproxy.kernel.host.adapters.access_filter import AccessFilter
@@ -117,8 +118,7 @@ class Host:
 
     def may_forward(self, plan: KernelPlan, key: Key) -> bool:
         """Return whether a port needs no limit, or `limit_ports` has applied it."""
-        access = plan.port_access
-        return access is None or not access.is_limited(key.port) or key in self._access.keys
+        return not is_limited(plan.port_access, key.port) or key in self._access.keys
 
     def set_lost_nodes(self, node_ids: Collection[NodeId]) -> None:
         """Set the nodes that the managers have lost. The filter follows within a second."""
