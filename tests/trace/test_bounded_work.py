@@ -44,8 +44,10 @@ def count_calls(work: Callable[[], object]) -> int:
 
 
 def ordinary(count: int) -> StackSpec:
+    """Return a stack that shares no spec, and so no cached result, with those of other sizes."""
+    numbers = range(10 * count, 11 * count)
     return shop(
-        *(app(f"web{n}", mounts=mount(f"v{n}"), routes=route(1, f"s{n}.org")) for n in range(count))
+        *(app(f"web{n}", mounts=mount(f"v{n}"), routes=route(1, f"s{n}.org")) for n in numbers)
     )
 
 

@@ -123,7 +123,7 @@ def _replace_with_bad_release(stage: Stage, user: User) -> None:
 
 
 def test_rollback_restores_previous_spec_after_author_is_removed(stage: Stage) -> None:
-    deploy(stage, ROOT, shop(app("old", mounts=(HOST,), ports=PORTS)))
+    deploy(stage, ROOT, shop(app("old", ports=PORTS)))
     run(stage)
     _replace_with_bad_release(stage, ANNA)
     run(stage, 4)
@@ -131,7 +131,7 @@ def test_rollback_restores_previous_spec_after_author_is_removed(stage: Stage) -
     stage.store.commit(lambda tx: tx.remove(User, ANNA.id))
     run(stage, FAILED_S)
     assert stack_update(stage).state is UpdateState.ROLLBACK_COMPLETED
-    assert stage.store.tables.named(Service, "old").spec.task.run.mounts == (HOST,)
+    assert stage.service("old").spec.ports == PORTS
     assert set(audited(stage)) == {
         ("deployer anna", action, False) for action in ("ContinueDeploy", "AutomaticRollback")
     }
@@ -186,7 +186,7 @@ def test_deployer_cannot_start_privileged_service_that_is_down(stage: Stage) -> 
     run(stage)
     take_down(stage)
     run(stage)
-    with pytest.raises(CallError, match="only admins"):
+    with pytest.raises(CallError, match="read-only for deployer anna"):
         deploy(stage, ANNA, stage.stack().spec, rollback=True)
 
 

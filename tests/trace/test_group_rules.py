@@ -245,27 +245,28 @@ def test_deployer_cannot_alter_a_group_with_a_privileged_owner(
 
 def test_privileged_dependent_protects_its_owner() -> None:
     stage = start(vpn(), app(owner="", pid="service:shop_vpn", **ADMIN))
-    with pytest.raises(CallError, match="in common with 'shop_app'"):
+    with pytest.raises(CallError, match=r"read-only .* 'shop_app' has"):
         update(stage, vpn(2), ANNA)
 
 
 def test_group_stays_restricted_while_a_privileged_version_may_run() -> None:
     stage = start(vpn(), app(**ADMIN))
     update(stage, app(2, owner=""))
-    with pytest.raises(CallError, match="in common with 'shop_app'"):
+    with pytest.raises(CallError, match=r"read-only .* 'shop_app' has"):
         update(stage, vpn(2), ANNA)
 
 
-def test_deployer_can_operate_a_restricted_group_but_not_roll_out_of_it() -> None:
-    stage = start(vpn(**ADMIN), app(owner=""))
-    for version in (2, 3):
-        update(stage, app(version))
-    roll_back(stage, "shop_app", 2, ANNA)
-    with pytest.raises(CallError, match="the capability NET_ADMIN"):
-        roll_back(stage, "shop_app", 1, ANNA)
-    update(stage, app(2, replicas=2), ANNA)
-    operate(stage, lifecycle.restart_stack, "vpn", user=ANNA)
-    operate(stage, lifecycle.take_down_stack, "vpn", user=ANNA)
+def test_deployer_cannot_operate_a_restricted_group() -> None:
+    stage = start(vpn(**ADMIN), app())
+    update(stage, app(2))
+    for change in (
+        lambda: roll_back(stage, "shop_app", 1, ANNA),
+        lambda: update(stage, app(2, replicas=2), ANNA),
+        lambda: operate(stage, lifecycle.restart_stack, "vpn", user=ANNA),
+        lambda: operate(stage, lifecycle.take_down_stack, "vpn", user=ANNA),
+    ):
+        with pytest.raises(CallError, match=r"read-only .* the capability NET_ADMIN"):
+            change()
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
@@ -277,9 +278,9 @@ def test_privileged_spec_that_waits_protects_its_group(owner: str, is_paused: bo
     if is_paused:
         [release] = records.list_open(stage.store.tables, stage.stack().id)
         stage.store.commit(lambda tx: records.pause(tx, release, "paused"))
-    with pytest.raises(CallError, match="in common with 'shop_app'"):
+    with pytest.raises(CallError, match=r"read-only .* 'shop_app' has"):
         update(stage, vpn(2), ANNA)
-    with pytest.raises(CallError, match="in common with 'shop_app'"):
+    with pytest.raises(CallError, match=r"read-only .* 'shop_app' has"):
         create(stage, member("shop_x", pid="service:shop_app"), user=ANNA)
-    # A fix that withdraws the privileged spec is allowed.
-    deploy(stage, shop(vpn(2), app(owner=owner)), ANNA, prune=True)
+    # Only an admin can withdraw the privileged spec.
+    deploy(stage, shop(vpn(2), app(owner=owner)), prune=True)

@@ -35,7 +35,7 @@ def _keep_links(patch: pytest.MonkeyPatch) -> None:
 
 
 def _keep_mtu(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(EndpointFeed, "_update_mesh_mtu", lambda self, view: False)
+    patch.setattr(EndpointFeed, "_update_ingress", lambda self, view: False)
 
 
 RENUMBERING = {

@@ -184,9 +184,7 @@ class SimHost:
         patch.setattr(host, "socket", _stub(if_nameindex=lambda: [(1, HOST_INGRESS)]))
         patch.setattr(host, "has_legacy_rules", lambda: False)
         patch.setattr(counter, "packets", lambda *_: table.rejected)
-        patch.setattr(
-            counter, "exists", lambda name, _: "vxlan" not in name or table.contents != {}
-        )
+        patch.setattr(counter, "exists", self._has_table)
         patch.setattr(hostnet, "read_routes", lambda: [route])
         patch.setattr(netns, "sysctl", self._write_sysctl)
         patch.setattr(settings, "read_sysctl", self.sysctls.get)
@@ -200,6 +198,9 @@ class SimHost:
     ) -> object:
         await asyncio.sleep(0.002)
         return work(*args)
+
+    def _has_table(self, name: str, *_: object) -> bool:
+        return self.table.contents != {} if "vxlan" in name else "access" not in name
 
     def _write_sysctl(self, name: str, value: int) -> None:
         if name in self.locked:
