@@ -8,7 +8,6 @@ separate thread, which only reads values that the event loop writes.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import ipaddress
 import socket  # noqa: TID251 - scrapes are served outside the event loop
@@ -26,6 +25,7 @@ from skep.domain.address import parse_address
 from skep.domain.base import SECOND_NS
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import TlsContexts, identify_peer
+from skep.rpc.admission import BACKLOG, UNAUTHENTICATED_TIMEOUT_S, UnauthenticatedConnections
 from skep.runtime.env import Env
 
 # Four checks per second cost almost nothing. A check that is more than STALL_S late is a stall.
@@ -46,33 +46,24 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
 
     allow_reuse_address = True
     daemon_threads = True
+    request_queue_size = BACKLOG
 
     def __init__(self, address: tuple[str, int], handler: type[MetricsHandler]) -> None:
         super().__init__(address, handler)
-        self._open: dict[socket.socket, None] = {}
+        # Each connection occupies a thread, so it counts even after it has authenticated.
+        self._open = UnauthenticatedConnections(CONNECTIONS_LIMIT, UNAUTHENTICATED_TIMEOUT_S)
         self.user_locks: dict[str, threading.Lock] = {}
 
+    def run(self) -> None:
+        """Serve forever. Unlike `serve_forever`, this does not wake up while the server is idle."""
+        while True:
+            self.timeout = self._open.expire(time.monotonic())
+            self.handle_request()
+
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Serve a connection in a new thread, closing the oldest ones if there are too many.
-
-        Scrapes take milliseconds, so the oldest connections are idle.
-        """
-        # Iterate over a copy, because exiting threads remove their connections concurrently.
-        for oldest in list(self._open)[: 1 - CONNECTIONS_LIMIT]:
-            self._evict(oldest)
-        self._open[request] = None
+        """Serve a connection in a new thread, dropping another one if there are too many."""
+        self._open.add(request, client_address[0], time.monotonic())
         super().process_request(request, client_address)
-
-    def shutdown_request(self, request: Any) -> None:
-        """Remove a closed connection."""
-        self._open.pop(request, None)
-        super().shutdown_request(request)
-
-    def _evict(self, request: socket.socket) -> None:
-        self._open.pop(request, None)
-        with contextlib.suppress(OSError):
-            # The connection's thread sees EOF and closes the socket.
-            socket.socket.shutdown(request, socket.SHUT_RDWR)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Ignore connection errors, which unauthenticated clients could use to flood the log."""
@@ -148,8 +139,7 @@ def serve(address: str, credentials: Credentials | None) -> bool:
             .server()
             .wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
         )
-    # Disable polling: by default the server wakes up twice per second to check for shutdown.
-    threading.Thread(target=server.serve_forever, args=(None,), name="metrics", daemon=True).start()
+    threading.Thread(target=server.run, name="metrics", daemon=True).start()
     return True
 
 

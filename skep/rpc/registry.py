@@ -8,7 +8,6 @@ which they retry for a minute.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import contextlib
 import hmac
@@ -23,6 +22,7 @@ import msgspec
 
 from skep.domain.digest import is_digest
 from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES
+from skep.rpc.admission import BoundedServer
 from skep.runtime.chunks import coalesce_chunks
 from skep.runtime.env import Ids
 from skep.runtime.rejections import create_rejection_log
@@ -91,7 +91,7 @@ class RegistryEndpoint:
         self._registry = registry
         self._expected = base64.b64encode(f"{USER}:{password}".encode())
         self._runner: web.ServerRunner | None = None
-        self._server: asyncio.Server | None = None
+        self._server: BoundedServer | None = None
         self._sizes: dict[str, int] = {}
         self._rejections = create_rejection_log(__name__)
 
@@ -104,9 +104,7 @@ class RegistryEndpoint:
         server = web.Server(self._handle, access_log=None, auto_decompress=False, logger=errors)
         self._runner = web.ServerRunner(server, shutdown_timeout=0.5)
         await self._runner.setup()
-        loop = asyncio.get_running_loop()
-        factory: Any = self._runner.server
-        self._server = await loop.create_server(factory, sock=sock)
+        self._server = BoundedServer(sock, server)
         return int(sock.getsockname()[1])
 
     async def close(self) -> None:
@@ -152,6 +150,8 @@ class RegistryEndpoint:
         credentials = encoded.encode(errors="replace")
         if scheme.lower() != "basic" or not hmac.compare_digest(credentials, self._expected):
             raise RegistryError(401, "UNAUTHORIZED", "this registry is reserved for Skep")
+        if self._server is not None:
+            self._server.mark_authenticated(request.transport)
 
     async def _handle_manifest(
         self, request: web.BaseRequest, name: str, reference: str

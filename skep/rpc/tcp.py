@@ -30,6 +30,7 @@ from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken, conn
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import HANDSHAKE_DEADLINE_S, TlsContexts
 from skep.identity.certificates import read_caller
+from skep.rpc.admission import BoundedServer, stream_factory
 from skep.runtime.env import Listener, Service, Stream
 from skep.runtime.rejections import create_rejection_log
 
@@ -169,18 +170,18 @@ class _TcpListener:
         self._peer_role = peer_role
         self._streams: dict[asyncio.Task[Any], _TcpStream] = {}
         self._rejections = create_rejection_log(__name__)
-        self.server: asyncio.Server | None = None
+        self.server: asyncio.Server | BoundedServer | None = None
         self.address = ""
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve a new connection."""
         stream = _TcpStream(reader, writer, self._limit)
         # Use a separate task: Python 3.11 logs an error when asyncio's own task is canceled.
-        task = asyncio.get_running_loop().create_task(self._serve(stream))
+        task = asyncio.get_running_loop().create_task(self._serve(stream, writer.transport))
         self._streams[task] = stream
         task.add_done_callback(self._streams.pop)
 
-    async def _serve(self, stream: _TcpStream) -> None:
+    async def _serve(self, stream: _TcpStream, transport: asyncio.BaseTransport) -> None:
         try:
             if self._identity is not None:
                 stream.check_peer(self._identity, self._peer_role, Role.MANAGER)
@@ -189,6 +190,8 @@ class _TcpListener:
             handler = self._service.streams.get(method.decode(errors="replace"))
             if kind != _OPEN or handler is None:
                 raise CallError(Code.UNIMPLEMENTED, "unknown stream method")
+            if isinstance(self.server, BoundedServer):
+                self.server.mark_authenticated(transport)
             await handler(stream)
         except CallError as error:
             reason = _Error(error.code, error.message, error.details)
@@ -294,18 +297,13 @@ class TcpTransport:
             listener.server = await asyncio.start_unix_server(listener.accept, path, limit=limit)
             listener.address = address
             return listener
-        tls_options: dict[str, Any] = {}
-        if contexts is not None:
-            tls_options = {"ssl": contexts.server(), "ssl_handshake_timeout": HANDSHAKE_DEADLINE_S}
-        where: dict[str, Any] = {"host": host, "port": port}
-        if host == "::":
-            # Like all other listeners, accept IPv4 too, which asyncio would turn off.
-            sock = socket.create_server((host, port), family=socket.AF_INET6, dualstack_ipv6=True)
-            where = {"sock": sock}
-        listener.server = await asyncio.start_server(
-            listener.accept, limit=limit, **where, **tls_options
-        )
-        host, port = listener.server.sockets[0].getsockname()[:2]
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        # Like all other listeners, "::" accepts IPv4 too.
+        sock = socket.create_server((host, port), family=family, dualstack_ipv6=host == "::")
+        tls = None if contexts is None else contexts.server()
+        factory = stream_factory(listener.accept, limit)
+        listener.server = BoundedServer(sock, factory, tls, HANDSHAKE_DEADLINE_S)
+        host, port = sock.getsockname()[:2]
         listener.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         return listener
 

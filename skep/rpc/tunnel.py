@@ -7,6 +7,7 @@ import base64
 import contextlib
 import hmac
 import re
+import socket
 from collections.abc import AsyncIterator
 
 from skep.domain.base import replace
@@ -14,11 +15,10 @@ from skep.domain.messages.backups import Repository
 from skep.domain.messages.peers import PeerLink
 from skep.domain.rows.backups import BackupCredentials, BackupEndpoint
 from skep.errors import CallError, StreamBroken
+from skep.rpc.admission import BoundedServer, stream_factory
 from skep.rpc.peers import CHUNK_BYTES, HANDSHAKE_DEADLINE_S, PeerStreams, relay
 from skep.runtime.env import Env
 
-# Any local process can connect, so this also limits connections that have not authenticated.
-CONNECTIONS_LIMIT = 64
 _ERRORS = (CallError, StreamBroken, OSError, EOFError, asyncio.LimitOverrunError)
 
 
@@ -38,10 +38,11 @@ async def open_tunnel(
 
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(*_ERRORS):
-            head = await env.clock.within(HANDSHAKE_DEADLINE_S, reader.readuntil(b"\r\n\r\n"))
+            head = await reader.readuntil(b"\r\n\r\n")
             match = re.search(rb"\r\nAuthorization: Basic (\S+)", head)
             if match is None or not hmac.compare_digest(match[1], base64.b64encode(login.encode())):
                 return
+            server.mark_authenticated(writer.transport)
             stream = await streams.connect(link)
             try:
                 await stream.send(head)
@@ -50,17 +51,15 @@ async def open_tunnel(
                 await stream.close()
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(connections) >= CONNECTIONS_LIMIT:
-            writer.close()
-            return
         connection = env.spawn("peers/tunnel", forward(reader, writer))
         connections.add(connection)
         connection.add_done_callback(connections.discard)
         connection.add_done_callback(lambda _: writer.close())
 
-    server = await asyncio.start_server(accept, "127.0.0.1", 0, limit=CHUNK_BYTES)
+    sock = socket.create_server(("127.0.0.1", 0))
+    server = BoundedServer(sock, stream_factory(accept, CHUNK_BYTES), None, HANDSHAKE_DEADLINE_S)
     try:
-        url = f"rest:http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        url = f"rest:http://127.0.0.1:{sock.getsockname()[1]}"
         yield replace(repository, endpoint=BackupEndpoint(url=url), credentials=credentials)
     finally:
         server.close()

@@ -14,6 +14,7 @@ from skep.domain.identity import Role
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import TlsContexts
 from tests.support.identities import Identities
+from tests.support.silent_clients import overfill
 
 
 def _free_port() -> int:
@@ -70,3 +71,12 @@ def test_non_loopback_metrics_require_node_or_user_certificate(
         assert (b"python_info" in response.read()) is (status == 200)
     finally:
         connection.close()
+
+
+def test_silent_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(telemetry._Handler, "timeout", None)
+    port = _free_port()
+    assert telemetry.serve(f"127.0.0.1:{port}", None)
+    overfill(port, telemetry.CONNECTIONS_LIMIT)
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+        assert response.status == 200

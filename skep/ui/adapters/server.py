@@ -9,6 +9,7 @@ import importlib
 import socket
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +21,11 @@ from skep import client
 from skep.client.env import ClientEnv
 from skep.client.errors import from_call
 from skep.errors import BudgetExceeded, CallError
+from skep.rpc.admission import BoundedServer
 from skep.runtime.rejections import create_rejection_log
 from skep.ui.accounts import current_account
 from skep.ui.actions import SESSION_ACTIONS
 from skep.ui.adapters import terminals
-from skep.ui.adapters.connections import ConnectionLimiter
 from skep.ui.calls import FILES_BYTES, BadRequest
 from skep.ui.core import access
 from skep.ui.follower import Follower
@@ -42,7 +43,8 @@ CONTENT_TYPES = {
     ".yaml": "text/plain; charset=utf-8",
 }
 LOGIN_LIMIT_BYTES = 1024
-BACKLOG = 128
+# Only authenticated users can reach this limit; see `BoundedServer`.
+CONNECTIONS_LIMIT = 1_000
 PING_PERIOD_S = 20.0
 
 # Browsers cannot set headers on WebSockets, so the UI sends its session key after this name in the
@@ -72,8 +74,7 @@ class Server:
         self._authenticator = authenticator
         self._origins: frozenset[str] | None = None
         self._runner: web.AppRunner | None = None
-        self._connections: ConnectionLimiter
-        self._listener: asyncio.Server | None = None
+        self._listener: BoundedServer | None = None
         self._files = {
             path.name: _load_file(path)
             for path in (*STATIC_DIR.iterdir(), *XTERM_DIR.iterdir())
@@ -125,11 +126,7 @@ class Server:
         )
         await self._runner.setup()
         server: Any = self._runner.server
-        self._connections = ConnectionLimiter(server, self._env.clock)
-        accept: Any = self._connections.accept
-        self._listener = await asyncio.get_running_loop().create_server(
-            accept, sock=sock, ssl=tls, backlog=BACKLOG
-        )
+        self._listener = BoundedServer(sock, partial(_create_protocol, server), tls)
 
     async def close(self) -> None:
         """Stop serving."""
@@ -153,7 +150,8 @@ class Server:
         user = self._authenticator.user_of(_session_key(request), request.remote or "")
         if user is not None:
             request[USER] = user
-            self._connections.mark_authenticated(request.protocol)
+            assert self._listener is not None
+            self._listener.mark_authenticated(request.transport)
         elif not self._is_public(request):
             return self._unauthorized("Run this command and open the link that it prints")
         return None
@@ -388,6 +386,15 @@ def _session_key(request: web.Request) -> str:
         scheme, _, key = request.headers.get("Sec-WebSocket-Protocol", "").partition(",")
     # aiohttp decodes invalid bytes as surrogates, which cannot be encoded again.
     return key.strip() if scheme in ("Bearer", SUBPROTOCOL) and key.isascii() else ""
+
+
+def _create_protocol(server: web.Server) -> asyncio.BaseProtocol:
+    return server() if len(server.connections) < CONNECTIONS_LIMIT else _RejectingProtocol()
+
+
+class _RejectingProtocol(asyncio.Protocol):
+    def connection_made(self, transport: Any) -> None:
+        transport.abort()
 
 
 def _error_response(status: int, message: str, **extra: str) -> web.Response:

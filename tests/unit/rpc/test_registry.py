@@ -18,6 +18,7 @@ from skep.rpc.registry import USER, RegistryEndpoint, RegistryError, media_type
 from skep.runtime.env import RandomIds
 from skep.runtime.rejections import LINES_LIMIT
 from tests.support.images import digest_of
+from tests.support.silent_clients import overfill
 
 PASSWORD = "for one pull"
 LAYER = b"0123456789" * 100_000
@@ -227,3 +228,13 @@ def test_malformed_requests_are_rejected_and_cannot_fill_the_log(
     caplog.set_level(logging.INFO)
     serve(client)
     assert len(caplog.text.splitlines()) == LINES_LIMIT
+
+
+def test_silent_connections_do_not_displace_an_engine() -> None:
+    def client(port: int) -> list[int]:
+        engine = Engine(port)
+        first = engine("GET", "/v2/")[0]
+        overfill(port)
+        return [first, engine("GET", "/v2/")[0]]
+
+    assert serve(client) == [200, 200]

@@ -16,6 +16,7 @@ from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.rpc import tcp
 from skep.rpc.tcp import TcpTransport
 from skep.runtime.env import Service, Stream
+from tests.support.silent_clients import overfill
 
 LIMIT = 1_000_000
 DEADLINE_S = 60.0
@@ -212,3 +213,21 @@ def test_garbage_closes_only_that_connection(garbage: bytes) -> None:
 def test_invalid_address_is_rejected() -> None:
     with pytest.raises(Rejected, match="host:port"):
         run(TcpTransport(LIMIT).listen("nowhere", SERVICE))  # type: ignore[arg-type]
+
+
+def test_silent_connections_do_not_displace_a_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tcp, "HANDSHAKE_DEADLINE_S", DEADLINE_S)
+    monkeypatch.setattr(tcp, "OPEN_DEADLINE_S", DEADLINE_S)
+
+    async def test() -> None:
+        transport = TcpTransport(LIMIT)
+        listener = await transport.listen("127.0.0.1:0", SERVICE)
+        stream = await transport.channel(listener.address).open("echo", deadline_s=DEADLINE_S)
+        for frame in (b"before", b"between"):
+            await stream.send(frame)
+            assert await stream.receive() == frame
+            await asyncio.to_thread(overfill, int(listener.address.rpartition(":")[2]))
+        await stream.close()
+        await listener.close()
+
+    run(test())

@@ -7,7 +7,7 @@ import hashlib
 import json
 import socket
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 
 import aiohttp
 import pytest
@@ -16,11 +16,13 @@ from skep import client
 from skep.client import Cluster
 from skep.domain.rows.users import UserRole
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
+from skep.rpc.admission import UNAUTHENTICATED_TIMEOUT_S
 from skep.ui.accounts import Account
 from skep.ui.adapters.server import SUBPROTOCOL, XTERM_DIR, Server
 from skep.ui.follower import Follower
 from skep.ui.users import User
 from tests.support.inprocess import ADDRESSES, InProcessCluster
+from tests.support.silent_clients import overfill
 
 pytestmark = pytest.mark.slow
 
@@ -212,5 +214,45 @@ def test_xterm_is_served_as_released(cluster: InProcessCluster) -> None:
         for name in ("xterm.mjs", "xterm.css", "addon-fit.mjs", "addon-web-links.mjs"):
             _, body = await page.get(f"/page/{name}")
             assert f"{hashlib.sha256(body.encode()).hexdigest()}  {name}" in checksums
+
+    run(cluster, script)
+
+
+async def request_on(
+    streams: tuple[asyncio.StreamReader, asyncio.StreamWriter], page: Page, key: str
+) -> bytes:
+    """Send a request on an open connection, and return the status code."""
+    reader, writer = streams
+    host = page.base.removeprefix("http://")
+    writer.write(
+        f"HEAD /me HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {key}\r\n\r\n".encode()
+    )
+    return (await reader.readuntil(b"\r\n\r\n")).split()[1]
+
+
+def test_silent_connections_displace_only_anonymous_clients(cluster: InProcessCluster) -> None:
+    async def script(page: Page) -> None:
+        port = int(page.base.rpartition(":")[2])
+        user, anonymous = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+        with closing(user[1]), closing(anonymous[1]):
+            assert await request_on(user, page, KEY) == b"200"
+            assert await request_on(anonymous, page, "a-guess") == b"401"
+            await asyncio.to_thread(overfill, port)
+            assert await anonymous[0].read() == b""
+            assert await request_on(user, page, KEY) == b"200"
+
+    run(cluster, script)
+
+
+def test_authenticated_connections_are_limited(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("skep.ui.adapters.server.CONNECTIONS_LIMIT", 1)
+
+    async def script(page: Page) -> None:
+        await page.log_in()
+        reader, writer = await asyncio.open_connection("127.0.0.1", page.base.rpartition(":")[2])
+        with closing(writer):
+            assert await asyncio.wait_for(reader.read(), UNAUTHENTICATED_TIMEOUT_S / 2) == b""
 
     run(cluster, script)

@@ -24,6 +24,7 @@ from skep.identity.adapters.tls import identify_peer
 from skep.manager.api.dockerapi.adapters.halfclose import HalfClosingTls
 from skep.manager.api.dockerapi.core.facts import API_VERSION
 from skep.manager.api.dockerapi.messages import Request, Response, Upgrade, error_response
+from skep.rpc.admission import BoundedServer
 from skep.runtime import unixsocket
 from skep.runtime.env import Env
 
@@ -54,6 +55,7 @@ class HttpServer:
         self._local = Caller(identity=local, serial="", expires_at_ns=_FOREVER_NS, address="unix")
         self._idle_sockets: list[socket.socket] = []
         self._servers: list[asyncio.Server] = []
+        self._tls_servers: list[BoundedServer] = []
         self._starting: list[asyncio.Task[None]] = []
         self._runner: web.ServerRunner | None = None
         self._path: Path | None = None
@@ -115,12 +117,12 @@ class HttpServer:
                 await self._runner.setup()
         factory: Any = self._runner.server
         if context is not None:
-            factory = partial(HalfClosingTls, context, factory)
-        loop = asyncio.get_running_loop()
-        listen: Any = loop.create_server
-        if sock.family == socket.AF_UNIX:
-            listen = partial(loop.create_unix_server, **unixsocket.KEEP_PATH)
-        self._servers.append(await listen(factory, sock=sock, backlog=BACKLOG))
+            self._tls_servers.append(BoundedServer(sock, partial(HalfClosingTls, context, factory)))
+            return
+        listen: Any = asyncio.get_running_loop().create_unix_server
+        self._servers.append(
+            await listen(factory, sock=sock, backlog=BACKLOG, **unixsocket.KEEP_PATH)
+        )
 
     async def close(self) -> None:
         """Stop listening and close all open connections."""
@@ -133,6 +135,8 @@ class HttpServer:
             await asyncio.wait(self._starting)
         for server in self._servers:
             server.close()
+        for tls_server in self._tls_servers:
+            tls_server.close()
         if self._runner is not None:
             await self._runner.cleanup()
         if self._path is not None:
@@ -153,7 +157,10 @@ class HttpServer:
                     error_response(403, "requests from web pages are not allowed")
                 )
             current_caller.set(caller)
-            result = await self._handler(await _read_request(http))
+            request = await _read_request(http)
+            for server in self._tls_servers:
+                server.mark_authenticated(http.transport)
+            result = await self._handler(request)
         except _TooLarge:
             result = error_response(
                 413, f"request body exceeds the limit of {BODY_LIMIT_BYTES} bytes"
@@ -163,7 +170,11 @@ class HttpServer:
         if isinstance(result, Upgrade):
             return await _upgrade(http, result)
         if result.chunks is None:
-            return _to_http_response(result)
+            whole = _to_http_response(result)
+            if result.status >= 400 and http.secure:
+                # A revoked certificate passes the handshake, and must not keep its connection.
+                whole.force_close()
+            return whole
         headers = {"Content-Type": result.content_type, **_HEADERS, **result.headers}
         response = web.StreamResponse(status=result.status, headers=headers)
         response.enable_chunked_encoding()

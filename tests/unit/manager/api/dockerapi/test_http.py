@@ -15,10 +15,12 @@ from skep.domain.base import ClusterId
 from skep.domain.identity import Identity, Role, current_caller
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import server_context
+from skep.manager.api.dockerapi.adapters import halfclose
 from skep.manager.api.dockerapi.adapters.http import BODY_LIMIT_BYTES, HttpServer
 from skep.manager.api.dockerapi.messages import Request, Response, Upgrade, json_response
 from skep.runtime.env import Stream
 from tests.support.identities import Identities
+from tests.support.silent_clients import overfill
 from tests.unit.worker.engine.process.adapters.harness import DEADLINE_S, new_env
 
 MANAGER = Identity(cluster_id=ClusterId("c1"), role=Role.MANAGER, name="n1")
@@ -202,13 +204,19 @@ def test_stream_is_closed_when_client_disconnects(tmp_path: Path) -> None:
     run_with_server(tmp_path, handler, visit)
 
 
-def test_browser_request_cannot_use_client_certificate(tmp_path: Path) -> None:
+def create_tls(tmp_path: Path) -> tuple[Credentials, ssl.SSLContext]:
+    """Return a manager's credentials and an admin's client context."""
     identities = Identities(tmp_path)
     manager = Credentials(Path(identities.bootstrap_manager("n1")))
     directory = Path(identities.make(Role.ADMIN, "ann"))
     context = ssl.create_default_context(cafile=str(directory / "ca.pem"))
     context.check_hostname = False
     context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
+    return manager, context
+
+
+def test_browser_request_cannot_use_client_certificate(tmp_path: Path) -> None:
+    manager, context = create_tls(tmp_path)
     seen = []
 
     async def handler(request: Request) -> Response:
@@ -259,3 +267,28 @@ def test_long_query_and_headers_are_accepted(tmp_path: Path) -> None:
 
     run_with_server(tmp_path, handler, visit)
     assert seen == [(100_000, 100_000)]
+
+
+def test_only_accepted_clients_keep_their_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(halfclose, "HANDSHAKE_DEADLINE_S", 3600.0)
+    manager, context = create_tls(tmp_path)
+
+    async def handler(request: Request) -> Response:
+        return Response(status=int(request.path.removeprefix("/")))
+
+    async def run() -> None:
+        server = HttpServer(new_env(), handler, MANAGER)
+        port = server.listen_tls(("127.0.0.1", 0), server_context(manager.tls_material))
+        try:
+            client = Client(*await asyncio.open_connection("127.0.0.1", port, ssl=context))
+            with closing(client.writer):
+                assert (await client.request("GET /200 HTTP/1.1")).startswith(b"HTTP/1.1 200 ")
+                await asyncio.to_thread(overfill, port)
+                assert (await client.request("GET /400 HTTP/1.1")).startswith(b"HTTP/1.1 400 ")
+                assert await client.reader.read() == b""
+        finally:
+            await server.close()
+
+    uvloop.run(asyncio.wait_for(run(), DEADLINE_S))
