@@ -24,7 +24,7 @@ from skep.domain.mesh import split_endpoint
 from skep.domain.options.constraints import are_met
 from skep.domain.port_access import FILTER_ATTRIBUTE, is_limited, merge_networks
 from skep.domain.rows.nodes import Node, parse_overlay_ports
-from skep.domain.rows.objects import PortAccess
+from skep.domain.rows.objects import Cluster, PortAccess
 from skep.domain.spec.service import WILDCARDS, Port, PortMode, Protocol, ServiceSpec
 from skep.domain.updates import KERNEL
 
@@ -180,7 +180,7 @@ def _is_open(host_ip: str, public: set[str]) -> bool:
     return host_ip in public or is_public(host_ip)
 
 
-def iter_daemon_ports(node: Node) -> Iterator[tuple[int, Protocol]]:
+def iter_daemon_ports(node: Node, cluster: Cluster) -> Iterator[tuple[int, Protocol]]:
     """Yield the ports on which Skep's daemons listen on one of a node's public addresses."""
     description, public = node.description, list_public_sockets(node)
     has_ipv4 = any(":" not in host for host in public)
@@ -188,8 +188,9 @@ def iter_daemon_ports(node: Node) -> Iterator[tuple[int, Protocol]]:
         yield address.CONTROL_PORT, Protocol.UDP
         for number in (address.CONTROL_PORT, address.RAFT_PORT, address.MANAGER_METRICS_PORT):
             yield number, Protocol.TCP
-        yield address.DOCKER_PORT, Protocol.TCP
-        yield address.WEB_UI_PORT, Protocol.TCP
+        if cluster.listens_publicly:
+            yield address.DOCKER_PORT, Protocol.TCP
+            yield address.WEB_UI_PORT, Protocol.TCP
     # In a mesh, the daemons listen on all IPv4 addresses.
     if node.runs_tasks and (has_ipv4 if description.mesh else description.ip_address in public):
         for number in (address.AGENT_METRICS_PORT, address.NETPROXY_METRICS_PORT):

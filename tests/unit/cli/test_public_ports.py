@@ -143,3 +143,11 @@ def test_limited_ports_are_listed_separately_and_need_no_confirmation(public: Sh
     assert public.skep(f"stack deploy {write(public, '6379:6379')}") == 2
     public.cluster.kill_node("w2")
     assert check(public, "ports").startswith("unknown: w2 may not have the limit")
+
+
+def test_web_ui_and_docker_api_are_listed_only_while_they_listen(shell: Shell) -> None:
+    shell.cluster.freeze()
+    shell.cluster.put(shell.cluster.node("m1"), control_address="203.0.113.10:7410")
+    assert f"{OPEN}7410-7411,7413/tcp 7410/udp (Skep)" in check(shell, "ports")
+    assert shell.skep("cluster update --public-listeners") == 0, shell.err
+    assert f"{OPEN}7410-7411,7413,7416-7417/tcp 7410/udp (Skep)" in check(shell, "ports")

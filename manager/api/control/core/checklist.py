@@ -367,8 +367,8 @@ def _check_ports(evidence: Evidence) -> Iterator[_Finding]:
     nodes, services = view.all(Node), [row for row in view.all(Service) if not row.is_removing]
     finder = PublicPorts(nodes, read_port_access(view))
     ports = [item for row in services for item in finder.find(row.spec, row.effective_ports)]
-    parts = []
-    if own := format_numbers(port for node in nodes for port in iter_daemon_ports(node)):
+    [cluster], parts = view.all(Cluster), []
+    if own := format_numbers(port for node in nodes for port in iter_daemon_ports(node, cluster)):
         parts.append(f"{own} (Skep)")
     if names := sorted(row.name for row in services if finder.may_listen(row.spec)):
         parts.append(f"any port on the host network ({', '.join(names)})")
