@@ -61,7 +61,7 @@ def test_public_managers_serve_http_only_on_request(topology: Topology) -> None:
     m1.skep("cluster", "update", "--public-listeners")
     eventually(lambda: probe_both() == [HTTP_PORTS, HTTP_PORTS], SOON_S)
     assert ":7417/#login=" in m2.skep("ui", "--link")
-    assert "public address of m1 and m2" in m1.skep("cluster", "status")
+    assert "public address of m1, m2," in m1.skep("cluster", "status")
     m1.skep("cluster", "update", "--public-listeners=false")
     eventually(lambda: probe_both() == [set(), set()], SOON_S)
     assert (m2.disk / "var/lib/skep-manager/docker.sock").is_socket()
