@@ -79,6 +79,11 @@ class Router(Record, frozen=True):
         """The priority that Traefik uses, which defaults to the length of the rule."""
         return (int(self.priority) if _PRIORITY.fullmatch(self.priority) else 0) or len(self.rule)
 
+    @property
+    def is_guarded(self) -> bool:
+        """Whether it has middlewares, apart from Skep's redirect, that requests must not bypass."""
+        return bool({*self.middlewares} - {TO_HTTPS})
+
 
 class Conflict(Record, frozen=True):
     """A routing conflict, in which `router` of service `loser` is shadowed by service `winner`."""

@@ -605,6 +605,25 @@ def test_an_update_of_another_route_of_the_host_does_not_make_a_rename_a_split(
     finish(stage)
 
 
+@pytest.mark.parametrize(("name", "is_at_once"), [("web", True), ("admin", False)])
+def test_protection_of_a_path_that_a_service_already_serves_applies_at_once(
+    stage: Stage, name: str, is_at_once: bool
+) -> None:
+    """Otherwise, the service's broader route would send that path to its new tasks."""
+    rule = f"{HOST} && PathPrefix(`/admin`)"
+    labels = (
+        ("traefik.http.routers.admin.middlewares", "login"),
+        ("traefik.http.routers.admin.rule", rule),
+    )
+    web, api = app("web", routes=(ROUTE,)), app("api", routes=(replace(ROUTE, path="/api"),))
+    client = start(stage, [rule], web, api)
+    changed = replace(app(name, 2, routes=(ROUTE,) if name == "web" else ()), labels=labels)
+    deploy(stage, api, changed, *([] if name == "web" else [web]))
+    run(stage, 4, stalled=(name,))
+    assert client.seen[rule] == (["nothing", name] if is_at_once else ["nothing"])
+    finish(stage)
+
+
 def test_jobs_that_share_storage_are_renamed_together(stage: Stage) -> None:
     for names in ("ab", "cd"):
         jobs = (app(name, mounts=(DATA,), mode=ServiceMode.REPLICATED_JOB) for name in names)

@@ -164,7 +164,7 @@ def _guard_routers(services: Collection[dict[str, str]]) -> dict[str, str]:
     Traefik breaks ties at random, so here they go to guarded routers, and then to those with TLS.
     """
     routers = [(labels, router) for labels in services for router in read_routers(pairs(labels))]
-    guarded = {router.name for _, router in routers if {*router.middlewares} - {TO_HTTPS}}
+    guarded = {router.name for _, router in routers if router.is_guarded}
     keys = {r.name: (r.effective_priority, r.name in guarded, r.has_tls) for _, r in routers}
     ranks = {key: 2 * rank for rank, key in enumerate(sorted(set(keys.values())), 1)}
     guards: dict[str, str] = {}

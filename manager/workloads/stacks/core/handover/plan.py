@@ -10,7 +10,7 @@ from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence, S
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_overlap
-from skep.domain.claims import ALL_HOSTS, host_of
+from skep.domain.claims import ALL_HOSTS, host_of, read_routers
 from skep.domain.exposure import combine, find_served, get_declared, list_takers, subtract
 from skep.domain.groups import find_groups
 from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandover, Successor
@@ -21,7 +21,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import DependencyGraph, find_reachable
 from skep.domain.spec.routing import routing_of
-from skep.domain.spec.rules import Claim
+from skep.domain.spec.rules import Claim, key_of
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.storage import writable_storage_of, write_same_storage
 from skep.domain.updates import can_overlap, compete_for_node, may_compete
@@ -155,7 +155,8 @@ class _Planner:
             related.update(self._candidates)
         for name in sorted(related.intersection(self._candidates) - {old.name}):
             new, (declared, missing) = self._specs[name], self._candidates[name]
-            gains = _select(missing, affected)
+            urgent = subtract(self._find_protection(new), affected)
+            gains = _select(subtract(missing, urgent), affected)
             taken = _select(lost, declared)
             if gains.is_empty:
                 taken = Exposure(requests=taken.requests)
@@ -180,6 +181,19 @@ class _Planner:
             delays_update=self._may_delay(old, successors, combine(released)),
         )
         return _with_routes(handover, old)
+
+    def _find_protection(self, new: ServiceSpec) -> Exposure:
+        """Return a service's routes that have middlewares, for the hosts that it already serves.
+
+        If they were withheld, its broader routes would send their requests to its new tasks.
+        """
+        hosts = set(map(host_of, self._served.get(new.name, Exposure()).requests))
+        routers = read_routers(routing_of(new).labels) if hosts else ()
+        keys = (key_of(item) for router in routers if router.is_guarded for item in router.requests)
+        is_any = ALL_HOSTS in hosts
+        return Exposure(
+            requests=tuple(key for key in keys if is_any or host_of(key) in {ALL_HOSTS, *hosts})
+        )
 
     def _replaces(self, old: Service, new: ServiceSpec) -> bool:
         """Return whether a new service needs the host network or devices of a pruned one."""
