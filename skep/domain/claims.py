@@ -195,6 +195,16 @@ def _match_host(router: Router, requests: Requests, host: str) -> bool | None:
     return False if False in results else None if None in results else True
 
 
+def match_host(router: Router, requests: Requests, host: str) -> bool | None:
+    """Return whether one of a router's routes is for a host, or None if that is unknown."""
+    return f"Host(`{host}`)" in requests or _match_host(router, requests, host)
+
+
+def drop_hosts(requests: Requests) -> frozenset[str]:
+    """Return a route's conditions, except those on the host."""
+    return frozenset(key for key in requests if key and not _HOST_MATCHER.fullmatch(key))
+
+
 def count_routes(spec: ServiceSpec) -> int:
     """Return the number of routes that a service uses.
 

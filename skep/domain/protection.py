@@ -15,8 +15,10 @@ from skep.domain.base import Pairs
 from skep.domain.claims import (
     Claimant,
     Router,
+    drop_hosts,
     find_conflicts,
     host_of,
+    match_host,
     read_routers,
     split_references,
     to_claimant,
@@ -31,7 +33,9 @@ from skep.domain.spec.routing import (
     Hazard,
     routing_of,
 )
-from skep.domain.spec.rules import key_of
+from skep.domain.spec.rules import Requests, key_of
+from skep.domain.spec.service import ServiceSpec
+from skep.patterns import Pattern
 
 _MIDDLEWARES = "traefik.http.middlewares."
 # The kinds of middlewares that never refuse a request.
@@ -42,6 +46,7 @@ _HARMLESS = frozenset(
         *("stripprefix", "stripprefixregex"),
     )
 )
+_PATH = Pattern(r"Path(?:Prefix)?\(`([^`{]*)`\)")
 _CACHE_SIZE = 4096
 # Bounds the work for each router. A middleware beyond it counts as protection.
 _CHAIN_LIMIT = 32
@@ -79,6 +84,10 @@ def find_hazards(services: Collection[tuple[Service, Claimant]]) -> dict[str, li
     for name, claimant in claimants.items():
         found += ((name, item) for item in _find_missing(resolver, claimant))
         found += ((name, item) for item in _find_bypasses(resolver, claimant))
+        found += ((name, item) for item in _find_https_gaps(resolver, claimant))
+    for row, own in (item for item in services if item[0].spec.canary.test_host):
+        stack = [c for c in claimants.values() if c is own or (own.stack and c.stack == own.stack)]
+        found += ((row.name, item) for item in _find_test_gaps(resolver, row.spec, own, stack))
     for conflict in find_conflicts(claimants.values()):
         router, other = conflict.router, conflict.winning_router
         # Traefik would have chosen the same router.
@@ -140,12 +149,87 @@ def _find_bypasses(resolver: _Resolver, claimant: Claimant) -> Iterator[Hazard]:
                 continue
             protection = resolver.find_protection(claimant, router)
             if protection - resolver.find_protection(claimant, other):
-                yield Hazard(
-                    reason=f"router {other.name[:40]!r} would also serve HTTPS, without the "
-                    f"middlewares of {router.name[:40]!r}",
-                    remedy=f"set its entrypoints to {HTTP}",
-                    rule=router.rule,
-                )
+                yield _describe_bypass(router, other)
+
+
+def _find_https_gaps(resolver: _Resolver, claimant: Claimant) -> Iterator[Hazard]:
+    """Yield the routers without TLS that serve, on port 443, what another protects on port 80."""
+    routes = [
+        (router, item) for router in read_routers(claimant.labels) for item in router.requests
+    ]
+    secured = {key_of(item) for router, item in routes if HTTPS in router.entry_points}
+    plain: dict[str, list[tuple[Router, Requests]]] = {}
+    for router, requests in routes:
+        if not router.has_tls and router.entry_points >= {HTTP, HTTPS}:
+            plain.setdefault(host_of(key_of(requests)), []).append((router, requests))
+    for router, requests in routes:
+        if (key := key_of(requests)) in secured or not router.is_guarded:
+            continue
+        protection = resolver.find_protection(claimant, router)
+        for other, broader in plain.get(host_of(key), ()) if protection else ():
+            if _takes_from(router, requests, other, broader) and (
+                protection - resolver.find_protection(claimant, other)
+            ):
+                yield _describe_bypass(router, other)
+                break
+
+
+def _describe_bypass(router: Router, other: Router) -> Hazard:
+    return Hazard(
+        reason=f"router {other.name[:40]!r} would also serve HTTPS, without the middlewares of "
+        f"{router.name[:40]!r}",
+        remedy=f"set its entrypoints to {HTTP}",
+        rule=router.rule,
+    )
+
+
+def _find_test_gaps(
+    resolver: _Resolver, spec: ServiceSpec, own: Claimant, stack: Iterable[Claimant]
+) -> Iterator[Hazard]:
+    """Yield the protected routes of a stack that a service's test host would bypass.
+
+    The test host gets copies only of the service's own routers, and only if they name its host.
+    """
+    host, test_host = routing_of(spec).tested_host, spec.canary.test_host
+    copies = [
+        (router, requests, resolver.find_protection(own, router))
+        for router in read_routers(own.labels)
+        for requests in router.requests
+        if host_of(key_of(requests)) == test_host
+    ]
+    protected = [
+        (router, requests, protection)
+        for claimant in stack
+        for router in read_routers(claimant.labels)
+        if (protection := resolver.find_protection(claimant, router))
+        for requests in router.requests
+    ]
+    covered = {
+        (drop_hosts(requests), protection)
+        for router, requests, protection in protected
+        if match_host(router, requests, test_host)
+    }
+    for router, requests, protection in protected:
+        if (drop_hosts(requests), protection) in covered:
+            continue
+        if match_host(router, requests, host) is not False and any(
+            protection - kept and _takes_from(router, requests, copy, broader)
+            for copy, broader, kept in copies
+        ):
+            yield Hazard(
+                reason=f"router {router.name[:40]!r} does not protect the test_host {test_host!r}",
+                remedy="add that host to its rule, or remove test_host",
+                rule=router.rule,
+            )
+
+
+def _takes_from(router: Router, requests: Requests, other: Router, broader: Requests) -> bool:
+    """Return whether the first route may win some requests of the second, on the same host."""
+    paths = ([m[1] for key in item if (m := _PATH.fullmatch(key))] for item in (requests, broader))
+    return router.effective_priority >= other.effective_priority and all(
+        left.startswith(right) or right.startswith(left)
+        for left, right in itertools.product(*paths)
+    )
 
 
 class _Resolver:

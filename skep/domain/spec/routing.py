@@ -96,6 +96,8 @@ class Routing(Struct, frozen=True, kw_only=True):
     """User-facing warnings about labels that have no effect."""
     entries: tuple[tuple[str, str, bool], ...] = ()
     """The host and path of each route that has a URL, and whether it is meant for HTTPS."""
+    tested_host: str = ""
+    """The host for which `CanaryPolicy.test_host` has copies of the routes."""
     hazards: tuple[Hazard, ...] = ()
     """The hazards that do not depend on other services; see `skep.domain.protection`."""
 
@@ -212,6 +214,7 @@ class _RoutingBuilder:
         self._notes: dict[str, None] = {}
         self._hazards: list[Hazard] = []
         self._old_protection = ""
+        self._tested_host = ""
 
     def read(self, labels: Iterable[tuple[str, str]]) -> None:
         """Add a service's Traefik labels, unless they disable routing."""
@@ -332,6 +335,7 @@ class _RoutingBuilder:
         keys = (key for rule in rules.values() for option in alternatives(rule) for key in option)
         first = next((key for key in keys if key.startswith("Host(")), "Host()")
         original = f"Host(`{host}`)" if host else first
+        self._tested_host = original.removeprefix("Host(`").removesuffix("`)")
         for name, rule in rules.items():
             options = [option for option in alternatives(rule) if original in option]
             if not options:
@@ -370,6 +374,7 @@ class _RoutingBuilder:
             secured=tuple(sorted(secured)),
             notes=tuple(self._notes),
             entries=_list_entries(routers),
+            tested_host=self._tested_host,
             hazards=tuple(self._hazards),
         )
 

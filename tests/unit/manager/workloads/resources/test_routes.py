@@ -22,7 +22,10 @@ RULE = "Host(`a.org`) && PathPrefix(`/admin`)"
 AUTH = "middlewares.auth.basicauth.users=a:b"
 USES_AUTH = "routers.a.middlewares=auth"
 SECURE = (AUTH, USES_AUTH, "routers.a.tls=true")
-REDIRECT = ("routers.b.rule=Host(`a.org`)", "routers.b.middlewares=https-redirect")
+PLAIN = (AUTH, USES_AUTH, "routers.a.entrypoints=web")
+ANY_A = "HostRegexp(`^(www[.])?a[.]org$`) && PathPrefix(`/admin`)"
+BROAD = "routers.b.rule=Host(`a.org`)"
+REDIRECT = (BROAD, "routers.b.middlewares=https-redirect")
 
 
 def labeled(name: str, *labels: str) -> ServiceSpec:
@@ -37,6 +40,10 @@ def routed(*labels: str, name: str = "shop_web") -> ServiceSpec:
 
 def on_host_network(service: ServiceSpec) -> ServiceSpec:
     return with_value(service, "task.run.container.network_mode", "host")
+
+
+def with_test_host(service: ServiceSpec) -> ServiceSpec:
+    return with_value(service, "canary.test_host", "next.a.org")
 
 
 def enable_ingress(store: MemoryStore) -> None:
@@ -75,6 +82,10 @@ UNSAFE = {
         routed(), "task.run.container.labels", labeled("x", USES_AUTH).labels
     ),
     "would also serve HTTPS": routed(*SECURE, *REDIRECT, "routers.b.priority=99"),
+    "'b' would also serve HTTPS, without the middlewares of 'a'": routed(*PLAIN, BROAD),
+    "'a' does not protect the test_host": with_test_host(
+        labeled("shop_web", BROAD, f"routers.a.rule={ANY_A}", AUTH, USES_AUTH)
+    ),
     "is replaced": replace(
         labeled("shop_web", f"routers.shop_web-0.rule={RULE}"), routes=(HttpRoute(host="a.org"),)
     ),
@@ -107,6 +118,16 @@ def test_unsafe_routing_is_rejected_only_with_the_router(store: MemoryStore, pro
         ("traefik.enable=false", "routers.a.middlewares=missing"),
         ("traefik.frontend.rule=Host:a.org", "traefik.tcp.routers.b.rule=HostSNI(`*`)"),
         (*SECURE, *REDIRECT),
+        (*PLAIN, BROAD, "routers.b.entrypoints=web"),
+        (*PLAIN, BROAD, "routers.b.middlewares=auth"),
+        (*PLAIN, f"{BROAD} && PathPrefix(`/b`)"),
+        (
+            *PLAIN,
+            BROAD,
+            f"routers.c.rule={RULE}",
+            "routers.c.tls=true",
+            "routers.c.middlewares=auth",
+        ),
         (*SECURE, *REDIRECT, "routers.b.priority=99", "routers.b.entrypoints=web"),
         (
             "routers.b.rule=HostRegexp(`.+`)",
@@ -133,6 +154,23 @@ def test_protected_route_cannot_lose_to_an_unprotected_one(store: MemoryStore) -
     # Traefik would choose the same router, and compression protects nothing.
     store.deploy(routed(AUTH, USES_AUTH, "routers.a.priority=1"), name="shop")
     store.deploy(routed(USES_AUTH, "middlewares.auth.compress=true"), name="shop")
+
+
+def test_test_host_needs_the_protection_of_other_services(store: MemoryStore) -> None:
+    def deploy(rule: str, protected: str, *labels: str) -> None:
+        web = with_test_host(labeled("shop_web", f"routers.b.rule={rule}", *labels))
+        other = labeled("shop_other", f"routers.a.rule={protected}", AUTH, USES_AUTH)
+        store.deploy(web, other, name="shop")
+
+    with pytest.raises(Rejected, match="'a' does not protect the test_host 'next"):
+        deploy("Host(`a.org`)", RULE)
+    deploy("Host(`a.org`)", "(Host(`a.org`) || Host(`next.a.org`)) && PathPrefix(`/admin`)")
+    deploy("Host(`a.org`)", "PathPrefix(`/admin`)")
+    deploy("Host(`a.org`) && PathPrefix(`/b`)", RULE)
+    deploy(RULE, "Host(`a.org`)")
+    deploy("Host(`a.org`)", RULE, "routers.b.middlewares=auth")
+    deploy("Host(`a.org`)", RULE, f"routers.c.rule={RULE}", "routers.c.middlewares=auth")
+    assert find_deployed_hazards(store.tables.all(Service)) == {}
 
 
 def test_deploy_cannot_prune_a_middleware_that_is_in_use(store: MemoryStore) -> None:
