@@ -91,7 +91,9 @@ def _restore_row(row: Object, cluster_id: ClusterId, block: int) -> Object:
         case User():
             return replace(row, serials=(), expires_at_ns=0)
         case Cluster():
-            row = replace(row, epochs=(), unknown_nodes=())
+            # The new machine may be public, and an admin of a 0.4.0 cluster was never asked.
+            is_public = bool(row.public_listeners)
+            row = replace(row, epochs=(), unknown_nodes=(), public_listeners=is_public)
             return replace(row, id=cluster_id, block=block, feature_level=FEATURE_LEVEL)
         case Service():
             memory_bytes = row.spec.task.reservations.memory_bytes or 0

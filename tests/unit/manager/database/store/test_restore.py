@@ -60,7 +60,14 @@ def test_objects_tied_to_old_machines_are_dropped() -> None:
     new = build_restored_database(backup_database(), ClusterId("new"), 64, 9)
     assert (new.version, new.wall_ns) == (40 + RECOVERY_BUMP, 7)
     assert [*new.tables.all(Cluster)] == [
-        Cluster(id=ClusterId("new"), block=64, task_history_limit=2, feature_level=FEATURE_LEVEL)
+        Cluster(
+            id=ClusterId("new"),
+            block=64,
+            task_history_limit=2,
+            feature_level=FEATURE_LEVEL,
+            # No admin of the old cluster has asked for them.
+            public_listeners=False,
+        )
     ]
     assert [(user.id, user.created_at_ns) for user in new.tables.all(User)] == [("admin", 9)]
     assert [service.name for service in new.tables.all(Service)] == ["web"]
