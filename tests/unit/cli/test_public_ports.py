@@ -51,6 +51,9 @@ def test_private_cluster_is_not_asked_and_lists_nothing(shell: Shell) -> None:
     result = check(shell, "ports")
     assert result.startswith("failed: anyone can connect to the database port of shop_db")
     assert f"{OPEN}5432/tcp (shop_db), 8000-8002/tcp 53/udp (shop_web)" in result
+    # The advice must not close the website.
+    assert shell.skep("cluster status --format json") == 0
+    assert '"skep cluster update --allow-published YOUR_NETWORK,53,8000-8002"' in shell.out
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,10 @@ from skep.domain.address import is_public, parse_address
 from skep.domain.base import SECOND_NS, lookup
 from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
+from skep.domain.port_access import NONE
+from skep.domain.ports import format_ranges
 from skep.domain.protection import find_deployed_hazards
-from skep.domain.public_ports import PublicPorts, iter_daemon_ports
+from skep.domain.public_ports import PublicPort, PublicPorts, iter_daemon_ports
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.backups import Backup, BackupSeries, UncoveredData
 from skep.domain.rows.git import GitSource
@@ -376,13 +378,21 @@ def _check_ports(evidence: Evidence) -> Iterator[_Finding]:
         yield _passed("no port is open on a public address that the nodes know of")
     if names := sorted({item.service for item in ports if item.may_be_accidental}):
         problem = f"anyone can connect to the database port of {join_names(names)}"
-        command = "skep cluster update --allow-published LIST"
+        command = f"skep cluster update --allow-published {_suggest_access(cluster, ports)}"
         yield _failed(f"{problem}, which has no host address; {summary}", command)
     # A node that is cut off keeps forwarding, with the last limit that it has received.
     silent = sorted(n.name for n in nodes if n.description.has_netproxy and not n.is_responsive)
     if silent and any(item.is_limited for item in ports):
         yield _unknown(f"{join_names(silent)} may not have the limit; {summary}", "skep node ls")
     yield _passed(summary)
+
+
+def _suggest_access(cluster: Cluster, ports: list[PublicPort]) -> str:
+    """Return a list for --allow-published that limits only the ports of databases in addition."""
+    sources = cluster.port_access.sources if cluster.port_access else ("YOUR_NETWORK",)
+    kept = (row for row in ports if not (row.may_be_accidental or row.is_limited or row.is_router))
+    numbers = format_ranges(row.port.published for row in kept if row.port.published)
+    return ",".join(filter(None, (*sources, numbers))) or NONE
 
 
 _CHECKS: dict[ChecklistTopic, Callable[[Evidence], Iterator[_Finding]]] = {
