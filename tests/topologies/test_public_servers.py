@@ -37,7 +37,9 @@ def test_servers_form_a_mesh_of_public_nodes_without_flags(topology: Topology) -
     check_succeeds(m1, "init")
     assert "already manages a mesh" in m1.run("init", "--no-mesh").stderr
 
-    assert "NAT" not in check_succeeds(w1, *join_words(m1))
+    joined = check_succeeds(w1, *join_words(m1))
+    assert "NAT" not in joined
+    assert "published ports are open on it" in joined
     assert read_public_addresses(w1) == [w1.address]
 
     # A stateful firewall admits only replies.

@@ -28,6 +28,7 @@ from skep.domain.checks.service import check_address_pools
 from skep.domain.cluster_name import check_cluster_name
 from skep.domain.mesh import MeshLocation
 from skep.domain.messages.joining import parse_token
+from skep.domain.public_ports import list_public_sockets
 from skep.domain.rows.nodes import Availability, Node, NodeRole, OverlayPorts
 from skep.errors import CallError, Code, Rejected
 from skep.machine import leaving, membership, mesh, readiness
@@ -68,6 +69,7 @@ def init(options: InitOptions) -> None:
             _print_settings(machine, options)
             return
         node = _wait_until_ready(machine, "init", is_manager=True)
+    _note_public_ports(node)
 
     async def script(cluster: Cluster) -> None:
         if options.mesh_mtu is not None:
@@ -234,6 +236,15 @@ def _check_no_former_node(machine: Layout) -> None:
         )
 
 
+def _note_public_ports(node: Node) -> None:
+    """Point out that a node exposes published ports. No plan shows those that already exist."""
+    if list_public_sockets(node):
+        output.note(
+            f"{node.name} has a public address, and the cluster's published ports are open on it; "
+            "to list them, run 'skep cluster status' on a manager"
+        )
+
+
 def _hostname() -> str:
     return socket.gethostname().partition(".")[0]
 
@@ -299,6 +310,7 @@ def join(options: JoinOptions) -> None:
         node = _wait_until_ready(machine, "join", is_manager=is_manager)
         for problem in readiness.wait_for_paths(machine):
             output.warn(problem)
+    _note_public_ports(node)
     role = "a manager, and also runs tasks" if is_manager else "a worker"
     print(f"{node.name} ({_ip(node)}) joined the cluster as {role}.")
 
