@@ -72,6 +72,7 @@ from skep.manager.operations.backups.core.settings import RECOVERY_KEY_BYTES, ge
 from skep.manager.operations.backups.core.sources import check_copy
 from skep.manager.operations.core.step import Step
 from skep.manager.orchestration.services.revisions import stack_name
+from skep.manager.workloads.authorization.core.locks import Locks
 from skep.manager.workloads.authorization.core.ownership import Owners, denied
 from skep.manager.workloads.authorization.core.permissions import (
     limited_user,
@@ -181,7 +182,9 @@ def _select_volumes(view: View, ref: str, user: User | None) -> list[Volume]:
         return [volume]
     volumes = [row for row in view.all(Volume) if user is None or user.covers(row.stack)]
     if not ref:
-        return volumes
+        locks = user and Locks(Owners(view), user)
+        # If all of them are locked, the caller's error names the lock.
+        return [row for row in volumes if not (locks and locks.find(row))] or volumes
     services = [row for row in view.all(Service) if ref in (row.name, stack_name(view, row))]
     if not services and ref != CLUSTER_SERIES:
         if any(row.stack == ref for row in volumes):

@@ -99,3 +99,53 @@ def test_plan_says_that_a_shorter_retention_needs_an_admin(shell: Shell, nodes: 
         assert "changes from last=5 to last=1" in shell.out + shell.err, command
     [series] = (row for row in cluster.all(BackupSeries) if row.volume == "files_data")
     assert series.approved_keep == Retention(last=1)
+
+
+@pytest.mark.parametrize("undo", ["stack deploy files -c {}", "service rollback files_app"])
+def test_undone_retention_is_no_longer_approved(shell: Shell, nodes: Nodes, undo: str) -> None:
+    longer, shorter = (
+        shell.file(FILES.replace("stop: true", f"keep: {count}") % "{}", f"{count}.yml")
+        for count in (5, 1)
+    )
+    succeed(shell, f"stack deploy files -c {longer}")
+    shell.skep("backup run files_data")
+    succeed(shell, f"stack deploy files -c {shorter}")
+    succeed(shell, undo.format(longer))
+    shell.cluster.act_as("anna")
+    for command in ("service rollback files_app", f"stack deploy files -c {shorter}"):
+        succeed(shell, command)
+        assert "stays at last=5 until an admin deploys" in shell.err, command
+
+
+def test_backup_of_everything_omits_read_only_stacks(shell: Shell, nodes: Nodes) -> None:
+    privileged = FILES.replace("x-backup: {stop: true}", "privileged: true")
+    succeed(shell, f"stack deploy files -c {shell.file(privileged % '{}')}")
+    shell.cluster.act_as("anna")
+    assert "read-only" in fail(shell, "backup run files -d")
+    succeed(shell, "backup run -d")
+    assert {row.stack for row in shell.cluster.all(Operation)} == {"shop"}
+
+
+@pytest.mark.parametrize("rollback", ["-p files rollback", "service rollback files_app"])
+def test_rollback_of_an_admin_approves_no_retention(
+    shell: Shell, nodes: Nodes, rollback: str
+) -> None:
+    for count, user in ((5, "olga"), (1, "anna"), (5, "olga")):
+        shell.cluster.act_as(user)
+        file = shell.file(FILES.replace("stop: true", f"keep: {count}") % "{}")
+        succeed(shell, f"stack deploy files -c {file}")
+        shell.skep("backup run files_data")
+    succeed(shell, rollback)
+    assert {row.approved_keep for row in shell.cluster.all(BackupSeries)} == {None}
+
+
+def test_partial_deploy_approves_no_retention(shell: Shell, nodes: Nodes) -> None:
+    """The web UI makes such deploys from the stored specs, as when it rotates a secret."""
+    for count, user in ((5, "olga"), (1, "anna")):
+        shell.cluster.act_as(user)
+        file = shell.file(FILES.replace("stop: true", f"keep: {count}") % "{}")
+        succeed(shell, f"stack deploy files -c {file}")
+        shell.skep("backup run files_data")
+    shell.cluster.act_as("olga")
+    succeed(shell, f"-p files -f {file} up -d app")
+    assert "stays at last=5 until an admin deploys" in shell.err

@@ -50,6 +50,7 @@ from skep.manager.orchestration.services.runs import (
 from skep.manager.orchestration.services.scaling import with_count_of
 from skep.manager.orchestration.services.stopped import start_owners
 from skep.manager.orchestration.stops import stop_task
+from skep.manager.workloads.authorization.core.locks import describe_lockouts
 from skep.manager.workloads.mounts.core.path_survey import NO_SURVEY, PathSurvey
 from skep.manager.workloads.mounts.core.plan import (
     StorageChange,
@@ -109,7 +110,7 @@ def create_service(
         joining = Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=row.id)
         spec = groups.with_group_count(tx, joining, unspecified=1)
     check_members(tx, stack, {"spec": spec})
-    check_backups(tx, stack, {"spec": spec})
+    check_backups(tx, stack, {"spec": spec}, is_deploy=True)
     ports = review_ports(tx, (spec,), stack)
     ports.check(is_confirmed=request.accept_public_ports)
     notes = check_routes(tx, RouteChange(stack, {"spec": spec}, is_partial=bool(request.stack)))
@@ -152,11 +153,11 @@ def update_service(
     spec = with_drivers(tx, with_ids(tx, spec, "spec", service.spec), "spec", stack)
     spec = _with_fencing(tx, spec, service.spec)
     check_members(tx, stack, {"spec": spec})
-    check_backups(tx, stack, {"spec": spec})
     ports = review_ports(tx, (spec,), stack)
     ports.check(is_confirmed=request.accept_public_ports)
     new_stack = request.stack or revisions.stack_name(tx, replace(service, spec=spec))
     notes = check_routes(tx, RouteChange(new_stack, {"spec": spec}, is_partial=bool(request.stack)))
+    notes += _check_backup_change(tx, service, {"spec": spec})
     change = StorageChange(
         stack=request.stack or stack,
         specs={"spec": spec},
@@ -204,6 +205,8 @@ def _check_neighbors(tx: Transaction, service: Service, old: ServiceSpec | None)
     if old is None or replace(old, replicas=service.spec.replicas) != service.spec:
         notes += list_consequences(tx, {service.name: old})
         notes += auto_updates.list_notes(tx, service.stack_id, {service.name: old})
+        if stack := revisions.stack_name(tx, service):
+            notes += describe_lockouts(tx, stack)
     if scaled := groups.scale_partners(tx, service):
         notes += (f"note: also scaled the rest of its group: {join_names(scaled)}",)
     start_owners(tx, service)
@@ -414,6 +417,7 @@ def rollback_service(
     check_members(tx, change.stack, change.specs, is_rollback=True)
     ports = review_ports(tx, (restored,))
     notes = check_routes(tx, RouteChange(change.stack, change.specs, is_rollback=True))
+    notes += _check_backup_change(tx, service, change.specs, is_rollback=True)
     copy_id = hashlib.sha256(f"{service.id} {tx.now_ns}".encode()).hexdigest()[:24]
     storage = plan_storage(tx, change)
     with apply_storage(tx, storage, lambda: copy_id):
@@ -509,6 +513,20 @@ def check_backups(
     from skep.manager.operations.backups.core.admission import check_services
 
     return check_services(tx, stack, specs, is_preview=is_preview, is_deploy=is_deploy)
+
+
+def _check_backup_change(
+    tx: Transaction,
+    service: Service,
+    specs: Mapping[str, ServiceSpec],
+    *,
+    is_rollback: bool = False,
+) -> tuple[str, ...]:
+    """Apply `check_backups` to a service's next spec. Only a changed `x-backup` gets warnings."""
+    is_changed = any(spec.backup != service.spec.backup for spec in specs.values())
+    stack = revisions.stack_name(tx, service)
+    warnings = check_backups(tx, stack, specs, is_deploy=is_changed and not is_rollback)
+    return tuple(f"warning: {warning}" for warning in warnings if is_changed)
 
 
 def _check_count(spec: ServiceSpec, *, unchanged: int) -> None:

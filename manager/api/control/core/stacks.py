@@ -198,7 +198,8 @@ class _Deploy:
         check_published(tx, published, self._pruned, has_files=not request.rollback, is_deploy=True)
         removal.check_finished(self._old)
         check_members(tx, name, self._written, removed=self._removed, is_rollback=request.rollback)
-        is_preview, is_deploy = bool(request.preview), not (request.rollback or request.run)
+        is_preview = bool(request.preview)
+        is_deploy = not (request.rollback or request.run or request.promotion or request.partial)
         return check_backups(tx, name, self._written, is_preview=is_preview, is_deploy=is_deploy)
 
     def review_ports(self) -> PortReview:

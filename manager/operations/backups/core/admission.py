@@ -69,7 +69,8 @@ def check_services(
 ) -> tuple[str, ...]:
     """Validate the specs of one request, keyed by their field paths, and return warnings.
 
-    An admin's request approves the retention that it changes or, with `is_deploy`, that it repeats.
+    `is_deploy` means that the caller has written the specs, unlike in a rollback. An admin then
+    approves their retention.
 
     Raises:
         CallError: A service has new backup settings that cannot work.
@@ -93,22 +94,36 @@ def check_services(
 def _review_retention(
     tx: Transaction, stack: str, specs: Iterable[ServiceSpec], *, is_deploy: bool
 ) -> list[str]:
-    """Return a warning for each shorter retention, and approve it if the caller is an admin."""
+    """Return a warning for each shorter retention, and approve it if the caller is an admin.
+
+    Any later change ends the approval, so that nobody can return to a value that was undone.
+    """
     warnings, by_name = [], {spec.name: spec for spec in specs}
     for series in tx.all(BackupSeries):
         volume = tx.named(Volume, series.volume) if series.service_stack == stack else None
         if volume is None or (found := _find_keep(tx, series, volume, by_name)) is None:
             continue
-        (spec, keep), minimum = found, retention.get_minimum(series)
+        (spec, keep), applied = found, series.applied_policy
+        service = tx.named(Service, spec.name)
+        is_changed = service is None or service.spec.backup != spec.backup
+        is_approved = is_deploy and retention.is_admin_request(tx)
+        reviewed = series
+        if is_approved or is_changed:
+            is_pending = is_approved and applied is not None and applied.keep != keep
+            reviewed = replace(series, approved_keep=keep if is_pending else None)
+        if reviewed != series:
+            tx.update(reviewed)
+        minimum = retention.get_minimum(series if is_approved else reviewed)
         if (merged := retention.merge(keep, minimum)) == keep:
             continue
-        service, old, new = tx.named(Service, spec.name), *map(format_retention, (minimum, keep))
-        is_set = is_deploy or service is None or service.spec.backup != spec.backup
-        if is_set and retention.is_admin_request(tx):
-            tx.update(replace(series, approved_keep=keep))
+        old, new = map(format_retention, (minimum, keep))
+        if is_approved:
             effect = f"changes from {old} to {new}; the next backup deletes the others"
         else:
-            effect = f"stays at {format_retention(merged)} until an admin deploys the shorter {new}"
+            effect = (
+                f"stays at {format_retention(merged)} until an admin deploys the shorter {new} "
+                "with 'skep up' for all services"
+            )
         warnings.append(f"{spec.name}: the backup retention of {series.display_name} {effect}")
     return warnings
 

@@ -11,15 +11,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from skep.domain.base import ServiceId, replace
-from skep.domain.rows.objects import Object, Service, Task
+from skep.domain.base import ServiceId, VolumeId, replace
+from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import list_fallback_revisions, spec_of
-from skep.manager.workloads.authorization.core.ownership import Owners, denied, describe_user
+from skep.manager.workloads.authorization.core.ownership import (
+    Owners,
+    denied,
+    describe_user,
+    named_volumes,
+)
 from skep.manager.workloads.authorization.core.restrictions import list_lenders, list_restrictions
 
 
@@ -79,11 +84,13 @@ class Locks:
 
 def describe_lockouts(tx: Transaction, stack: str) -> tuple[str, ...]:
     """Return a note if a transaction makes a stack read-only for any of its deployers."""
-    before, after = Owners(tx), Owners(Transaction(tx, tx.now_ns))
+    users = [row for row in tx.all(User) if row.role is UserRole.DEPLOYER and row.covers(stack)]
+    if not users:
+        return ()
+    before, after = Owners(tx), Owners(Transaction(_with_new_volumes(tx, stack), tx.now_ns))
     reasons = {
         user.id: reason
-        for user in tx.all(User)
-        if user.role is UserRole.DEPLOYER and user.covers(stack)
+        for user in users
         if (reason := Locks(after, user).find_stack(stack))
         if not Locks(before, user).find_stack(stack)
     }
@@ -94,6 +101,17 @@ def describe_lockouts(tx: Transaction, stack: str) -> tuple[str, ...]:
         f"warning: this makes stack {stack!r} read-only for {join_names(names)}, because "
         f"{reasons[names[0]]}; to avoid that, move that service to a separate stack",
     )
+
+
+def _with_new_volumes(tx: Transaction, stack: str) -> Transaction:
+    """Return a view with the local volumes that will belong to a stack once its tasks start."""
+    view = Transaction(tx, tx.now_ns)
+    for service in _list_members(Owners(Transaction(tx, tx.now_ns)), stack):
+        for name, mount in named_volumes(service, stack):
+            is_local = not mount.driver_options and "{{" not in name
+            if is_local and view.named(Volume, name) is None:
+                view.create(Volume(id=VolumeId(f"new.{name}"), name=name, stack=stack))
+    return view
 
 
 def _list_members(owners: Owners, name: str) -> Iterator[Service]:

@@ -94,6 +94,9 @@ async def test_rolled_back_deploy_of_an_admin_shortens_nothing(leader: Leader) -
     await leader.put(*database(BackupSpec(policy=HOURLY)))
     await leader.pass_full_hour()
     assert len(leader.backups) == 3
+    await deploy(leader, BackupSpec(policy=SHORT), ANNA)
+    await leader.pass_full_hour()
+    assert len(leader.backups) == 3
 
 
 @with_leader

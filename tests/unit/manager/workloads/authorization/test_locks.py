@@ -232,6 +232,22 @@ def test_deploy_names_the_deployers_that_it_locks_out() -> None:
     assert list_notes(spec("shop_web", args=("3",)), spec("shop_vpn", container=VPN)) == []
 
 
+def test_new_volume_without_the_prefix_is_not_announced_as_a_lockout() -> None:
+    world = World()
+    world.transact(partial(Transaction.create, row=ANNA))
+    request = deployment("shop", spec("shop_web", mounts=(make_mount("uploads"),)))
+    response = world.transact(lambda tx: world.call(deploy_stack, tx, request))
+    assert [note for note in response.spec_notes if "read-only" in note] == []
+
+
+def test_service_update_names_the_deployers_that_it_locks_out() -> None:
+    world = World()
+    world.transact(partial(Transaction.create, row=ANNA))
+    request = update_request(spec("shop_web", container=VPN))
+    service = world.transact(partial(world.call, update_service, request=request))
+    assert any("makes stack 'shop' read-only for anna" in note for note in service.notes)
+
+
 @pytest.mark.parametrize("stacks", [("bank",), ()])
 def test_confidential_values_are_hidden_while_the_stack_is_locked(stacks: tuple[str, ...]) -> None:
     async def body(manager: Manager) -> None:
