@@ -26,6 +26,7 @@ def describe_auto_update(status: AutoUpdateStatus | None) -> str:
     if not status.error:
         return text
     return (
-        f"{text}; the last attempt failed: {status.error} (updates run on behalf of the user who "
-        "last changed the service; to take over, deploy the new image)"
+        f"{text}; the last attempt failed: {status.error} (updates run on behalf of whoever last "
+        "changed the service; to take over, deploy the new image or, if the stack follows Git, "
+        "run 'skep stack follow')"
     )

@@ -298,6 +298,29 @@ def test_new_user_with_the_same_name_only_borrows_credentials(shell: Shell, git:
     assert "a removed user" in shell.err
 
 
+@pytest.mark.parametrize(("command", "advice"), [("rm", "follow"), ("rotate", "unfollow")])
+def test_revocation_describes_the_grant(
+    shell: Shell, git: GitServer, command: str, advice: str
+) -> None:
+    act_as(shell, UserRole.ADMIN)
+    follow_private(shell, git, "--privileged")
+    shell.cluster.act_as("admin")
+    flags = f"--file {shell.directory / 'anna'}" * (command == "rotate")
+    assert shell.skep(f"user {command} anna {flags}") == 0, shell.err
+    [line] = (line for line in shell.err.splitlines() if "followed stack shop" in line)
+    assert f"admin permissions for {get_source(shell).spec.url}" in line
+    assert line.endswith(f": skep stack {advice} shop")
+
+
+def test_account_of_a_followed_stack_cannot_be_removed(shell: Shell, git: GitServer) -> None:
+    follow_private(shell, git)
+    assert shell.skep("user rm stack:shop") == 5
+    assert "skep stack unfollow shop" in shell.err
+    for line in ("stack unfollow shop", "user rm stack:shop"):
+        assert shell.skep(line) == 0, shell.err
+    assert "credentials" not in shell.err
+
+
 def test_error_says_how_to_give_a_secret_to_the_stack(shell: Shell, git: GitServer) -> None:
     text = (
         "services: {web: {image: base, secrets: [key]}}\nsecrets: {key: {external: true, name: %s}}"

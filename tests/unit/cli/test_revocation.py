@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import replace
+from skep.domain.principal import CLUSTER_PRINCIPAL
 from skep.domain.rows.backups import BackupDestination, BackupEndpoint
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import Notification, NotificationChannel
@@ -81,6 +82,25 @@ def test_what_a_user_set_up_is_listed_and_remains(shell: Shell, command: str) ->
     assert [len(cluster.all(kind)) for kind in (Node, NotificationChannel, Service)] == counts
     for line in commands:
         succeed(shell, line)
+
+
+@pytest.mark.parametrize("helper", ["eve", ""], ids=["removed admin", "root on a manager"])
+def test_what_an_admin_may_have_set_up_as_someone_else_is_listed(shell: Shell, helper: str) -> None:
+    shell.cluster.act_as("mallory")
+    succeed(shell, "user create eve --role admin")
+    shell.cluster.act_as("eve")
+    succeed(shell, "user create spare --role admin")
+    succeed(shell, f"stack deploy shop -d -c {shell.file(STACK)}")
+    succeed(shell, f"stack deploy plain -d -c {shell.file(STACK.replace('true', 'false'))}")
+    shell.cluster.act_as("mallory")
+    succeed(shell, "user rm eve")
+    if not helper:
+        [spare] = (user for user in shell.cluster.all(User) if user.id == "spare")
+        shell.cluster.write(lambda tx: tx.update(replace(spare, author=CLUSTER_PRINCIPAL)))
+    shell.cluster.act_as("olga")
+    succeed(shell, "user rm mallory")
+    assert list_commands(shell) == ["user rm spare", "service rm shop_app"]
+    assert f"admin spare (by {helper or 'root'}" in shell.err
 
 
 def test_later_user_with_the_same_name_has_set_up_nothing(shell: Shell) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from skep.domain.principal import Principal
+from skep.domain.principal import Principal, followed_stack
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.backups import BackupDestination
 from skep.domain.rows.git import GitSource, StackKeys
@@ -20,6 +20,7 @@ from skep.domain.rows.users import User, UserRole
 from skep.explain.node_removal import advise_removal
 from skep.explain.text import printable
 from skep.identity import authority as authorities
+from skep.manager.database.store.core.authors import find_author, is_granted
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import stack_name
@@ -88,13 +89,27 @@ def _list_credentials(view: View, user: User) -> Iterator[str]:
     for registry in view.all(Registry):
         command = f"registry logout {shlex.quote(registry.name)}"
         rows.append((registry, f"credentials for registry {registry.name}", command))
-    is_admin = user.role is UserRole.ADMIN
     for item, subject, command in sorted(rows, key=lambda entry: entry[1]):
         if item.author is not None and _is_user(item.author, user):
             yield f"{subject}: skep {command}"
-        # 0.4.0 recorded no authors.
-        elif item.author is None and is_admin and item.updated_at_ns >= user.created_at_ns:
-            yield f"{subject} (author unknown): skep {command}"
+        elif author := _describe_possible_alias(view, item.author, item.updated_at_ns, user):
+            yield f"{subject} ({author}): skep {command}"
+
+
+def _describe_possible_alias(view: View, author: Principal | None, at_ns: int, user: User) -> str:
+    """Describe the author of a change if an admin may be behind it, or return "".
+
+    An admin can become root on a manager, or create another admin and remove it afterward.
+    """
+    if user.role is not UserRole.ADMIN or at_ns < user.created_at_ns:
+        return ""
+    if author is None:
+        return "author unknown"  # 0.4.0 recorded no authors.
+    if not author.is_admin or followed_stack(author.name):
+        return ""
+    if not author.user:
+        return "by root on a manager"
+    return "" if find_author(view, author) else f"by {author.user}, who has been removed"
 
 
 def _list_nodes(view: View, user: User) -> Iterator[str]:
@@ -113,7 +128,12 @@ def _list_sources(view: View, user: User) -> Iterator[str]:
     for source in sorted(view.all(GitSource), key=lambda source: source.id):
         keys = view.get(StackKeys, source.id) or StackKeys(id=source.id)
         if (source.owner, source.owner_created_at_ns) in identities:
-            yield f"followed stack {source.id} and its webhook: skep stack follow {source.id}"
+            role = "admin" if source.is_privileged else "deployer"
+            subject = f"followed stack {source.id} ({role} permissions for {source.spec.url})"
+            if is_granted(view, source):
+                yield f"{subject} and its webhook: skep stack unfollow {source.id}"
+            else:
+                yield f"{subject}, paused until you confirm it: skep stack follow {source.id}"
         elif (keys.credentials_owner, keys.credentials_owner_created_at_ns) in identities:
             yield f"Git credentials of stack {source.id}: skep stack unfollow {source.id}"
 
@@ -126,20 +146,23 @@ def _list_workloads(view: View, user: User) -> Iterator[str]:
             subject = f"{operation.kind.value} of {operation.subject}"
             yield f"{subject}: skep operation cancel {operation.id}"
     for service in sorted(view.all(Service), key=lambda service: service.name):
-        if not service.is_removing and _is_author(view, service, user):
-            kind = "service" if service.one_off is None else "run"
-            detail = ""
-            if restriction := restriction_of_services(view, stack_name(view, service), [service]):
-                is_borrower = not restriction.is_admin_only
-                detail = " (uses other stacks' objects)" if is_borrower else " (admin-only)"
+        row = view.get(Revision, revision_id(service.id, service.revision))
+        is_own = _is_author(service, row, user)
+        alias = row and _describe_possible_alias(view, row.spec_author, row.created_at_ns, user)
+        if service.is_removing or not (is_own or alias):
+            continue
+        kind, detail = "service" if service.one_off is None else "run", ""
+        if restriction := restriction_of_services(view, stack_name(view, service), [service]):
+            detail = "admin-only" if restriction.is_admin_only else "uses other stacks' objects"
+            detail = f" ({detail})" if is_own else f" ({detail}, {alias})"
+        if is_own or restriction:
             yield f"{kind} {service.name}{detail}: skep service rm {service.name}"
 
 
-def _is_author(view: View, service: Service, user: User) -> bool:
+def _is_author(service: Service, row: Revision | None, user: User) -> bool:
     if (run := service.one_off) is not None:
         is_own = run.author == f"{user.role.value} {user.id}" and run.finished_at_ns is None
         return is_own and service.created_at_ns >= user.created_at_ns
-    row = view.get(Revision, revision_id(service.id, service.revision))
     return row is not None and any(
         # A principal without a creation time is from 0.4.0.
         _is_user(principal, user)

@@ -8,8 +8,9 @@ from skep.domain.base import ClusterId, replace
 from skep.domain.checks.files import check_stack_name
 from skep.domain.identity import Identity, IssuedIdentity
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
-from skep.domain.principal import STACK_PREFIX
+from skep.domain.principal import STACK_PREFIX, followed_stack
 from skep.domain.rows.authority import Authority, Certificate, identity_id
+from skep.domain.rows.git import GitSource
 from skep.domain.rows.users import (
     IMAGES_PATTERN,
     STACKS_PATTERN,
@@ -138,9 +139,14 @@ def remove_user(tx: Transaction, request: RemoveRequest, ids: Ids) -> RemoveResp
     """Remove a user and revoke their certificates. See also `revoke_access`.
 
     Raises:
-        CallError: The user does not exist or is the only admin.
+        CallError: The user does not exist, is the only admin, or is a followed stack.
     """
     user = find_user(tx, request.ref)
+    if (stack := followed_stack(user.id)) and tx.get(GitSource, stack) is not None:
+        raise failed_precondition(
+            f"{user.id} only holds the limits of a followed stack; to revoke its grant, run: "
+            f"skep stack unfollow {stack}"
+        )
     if [row for row in tx.all(User) if row.role is UserRole.ADMIN] == [user]:
         raise failed_precondition(
             f"{user.id!r} is the only admin; create another one first: "
@@ -150,7 +156,8 @@ def remove_user(tx: Transaction, request: RemoveRequest, ids: Ids) -> RemoveResp
     certificate = identity_id(user.role.certificate_role, user.id)
     if tx.get(Certificate, certificate) is not None:
         tx.remove(Certificate, certificate)
-    return RemoveResponse(id=user.id, name=user.id, notes=revoke_access(tx, user, ids))
+    notes = () if is_stack_account(user.id) else revoke_access(tx, user, ids)
+    return RemoveResponse(id=user.id, name=user.id, notes=notes)
 
 
 def find_user(view: View, name: str) -> User:
