@@ -238,25 +238,19 @@ def test_deployer_cannot_reach_host_directory_through_existing_volume(site: Site
 
     touch = ("touch", "/data/marker")
     with sync.connect(addresses, identity=str(identity)) as anna:
-        # A deployer may restart the admin's service.
-        [old] = site.cluster.running("own_agent")
-        assert as_anna("service", "update", "--force", "own_agent").returncode == 0
-        [new] = site.cluster.running("own_agent")
-        assert new["id"] != old["id"]
-        assert site.inside("own_agent.1", "cat /data/canary") == "canary"
-
-        admins = site.cluster.sdk.services.get("own_agent").service.spec
+        assert rejection in as_anna("service", "update", "--force", "own_agent").stderr
         hooked = with_run(pre_stop=(Hook(command=touch),), stop_grace_ns=5 * SECOND_NS)
         for changed in (hooked, replace(admins, ports=(Port(target=80),))):
             with pytest.raises(PermissionDenied, match=rejection):
                 anna.services.update("own_agent", changed)
-        assert as_anna("service", "scale", "own_agent=0").returncode == 0
+        assert rejection in as_anna("service", "scale", "own_agent=0").stderr
         labels = (("com.docker.stack.namespace", "own"),)
         with pytest.raises(PermissionDenied, match=rejection):
             anna.services.create(replace(with_run(args=touch), name="own_probe", labels=labels))
     assert [path.name for path in host.iterdir()] == ["canary"]
 
-    assert as_anna("stack", "rm", "--volumes", "--force", "own").returncode == 0
+    assert rejection in as_anna("stack", "rm", "--volumes", "--force", "own").stderr
+    site.skep("stack", "rm", "--volumes", "--force", "own")
     nodes = site.cluster.sdk.nodes
     eventually(lambda: not any(node.removed_volumes for node in nodes.list()), WITHIN_S)
     assert "own_host" in site.engine_volumes()
