@@ -16,6 +16,7 @@ from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, Check
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
 from skep.domain.port_access import NONE
 from skep.domain.ports import format_ranges
+from skep.domain.principal import STACK_PREFIX
 from skep.domain.protection import find_deployed_hazards
 from skep.domain.public_ports import PublicPort, PublicPorts, iter_daemon_ports
 from skep.domain.rows.authority import Authority
@@ -32,12 +33,14 @@ from skep.explain.node_removal import advise_removal
 from skep.explain.public_ports import describe_public_ports, format_numbers
 from skep.explain.text import format_utc, join_names, pluralize, printable
 from skep.manager.cluster.certificates.core.expiry import list_expirations
-from skep.manager.database.store.core.authors import is_granted
+from skep.manager.database.store.core.authors import find_user
 from skep.manager.database.store.core.tables import View
 from skep.manager.operations.backups.core.catalog import is_of_earlier_volume, list_health
 from skep.manager.operations.backups.core.coverage import Coverage
 from skep.manager.operations.backups.core.settings import get_settings
 from skep.manager.orchestration.port_access import read_port_access
+from skep.manager.workloads.authorization.core.locks import Locks
+from skep.manager.workloads.authorization.core.ownership import Owners
 
 DAY_NS = 86_400 * SECOND_NS
 MIN_MANAGERS = 3
@@ -345,15 +348,7 @@ def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
             verb = "expires" if row.expires_at_ns > evidence.now_ns else "expired"
             problem = f"{row.subject} {verb} at {format_utc(row.expires_at_ns)}"
             yield _failed(problem, row.command, row.name if row.kind == "node" else "")
-    for source in evidence.view.all(GitSource):
-        subject, command = (
-            f"stack {source.id} follows a repository",
-            f"skep stack follow {source.id}",
-        )
-        if not is_granted(evidence.view, source):
-            yield _failed(f"{subject} with the grant of a removed user, and is paused", command)
-        elif not (source.has_own_quota or source.owner.startswith(UserRole.DEPLOYER.value)):
-            yield _failed(f"{subject} with the quota of {source.account}, not its own", command)
+    yield from _find_grant_problems(evidence.view)
     if not any(row.kind == "ca" for row in certificates):
         yield _unknown("the cluster's root certificate cannot be read", "skep ca")
     for authority in evidence.view.all(Authority):
@@ -362,6 +357,21 @@ def _check_credentials(evidence: Evidence) -> Iterator[_Finding]:
             problem = f"join tokens that never expire: {', '.join(roles)}; the default is 24 hours"
             yield _failed(problem, f"skep join-token {roles[0]} --expires 24h")
     yield _passed("no certificate is about to expire")
+
+
+def _find_grant_problems(view: View) -> Iterator[_Finding]:
+    owners = Owners(view)
+    for source in view.all(GitSource):
+        subject = f"stack {source.id} follows a repository"
+        command = f"skep stack follow {source.id}"
+        if (user := find_user(view, STACK_PREFIX + source.id)) is None:
+            yield _failed(f"{subject} with the grant of a removed user, and is paused", command)
+        elif not source.is_privileged and (reason := Locks(owners, user).find_stack(source.id)):
+            problem = f"{subject}, but its commits are rejected, because {reason}"
+            advice = "move that service to a separate stack, or let pushers control the cluster"
+            yield _failed(f"{problem}; {advice}", f"{command} --privileged")
+        elif not (source.has_own_quota or source.owner.startswith(UserRole.DEPLOYER.value)):
+            yield _failed(f"{subject} with the quota of {source.account}, not its own", command)
 
 
 def _check_ports(evidence: Evidence) -> Iterator[_Finding]:

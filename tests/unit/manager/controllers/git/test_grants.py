@@ -128,3 +128,15 @@ def test_stack_from_before_the_upgrade_keeps_its_limits(shop: Following) -> None
     shop.wait_for("following")
     assert shop.version == "v2"
     assert "not its own" not in run(shop, "cluster status --format json")
+
+
+def test_checklist_names_a_stack_that_its_commits_can_no_longer_change(shop: Following) -> None:
+    """0.4.0 let commits change the other services of a stack with an admin-only service."""
+    shop.git.push({"compose.yaml": compose(web="cap_add: [SYS_ADMIN]")})
+    run(shop, f"{FOLLOW} --privileged")
+    shop.cluster.put(shop.source, is_privileged=False)
+    status = run(shop, "cluster status --format json")
+    assert "its commits are rejected, because service 'shop_web' has" in status
+    assert "skep stack follow shop --privileged" in status
+    run(shop, "stack follow shop --privileged -y")
+    assert "its commits are rejected" not in run(shop, "cluster status --format json")
