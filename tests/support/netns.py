@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 NETNS_DIR = Path("/run/netns")
 UNDERLAY_PREFIX = 24
+# The first three bytes of the addresses in a `Lab`.
+PRIVATE, PUBLIC = "10.200.0", "203.0.113"
 CLONE_NEWNET = 0x40000000
 COMMAND_TIMEOUT_S = 30.0
 # The MTU of switch ports, which therefore never limit a path.
@@ -164,12 +166,12 @@ class Host(Namespace):
 
 
 class Lab:
-    """Nodes "n1", "n2", ... with the addresses 10.200.0.1, 10.200.0.2, ... on eth0."""
+    """Nodes "n1", "n2", ... with the addresses 1, 2, ... of `network` on eth0."""
 
-    def __init__(self, nodes: int, mtu: int = 1500) -> None:
+    def __init__(self, nodes: int, mtu: int = 1500, network: str = PRIVATE) -> None:
         self.name = f"skt-{secrets.token_hex(4)}"
         self.nodes = tuple(f"n{number}" for number in range(1, nodes + 1))
-        self._mtu = mtu
+        self._mtu, self._network = mtu, network
         self._processes: list[subprocess.Popen[str]] = []
 
     def make(self) -> None:
@@ -181,7 +183,7 @@ class Lab:
 
     def address(self, node: str) -> str:
         """Return a node's address on the underlay."""
-        return f"10.200.0.{self.nodes.index(node) + 1}"
+        return f"{self._network}.{self.nodes.index(node) + 1}"
 
     def path(self, node: str) -> Path:
         """Return the path of a node's network namespace."""
@@ -236,9 +238,9 @@ class Lab:
 
 
 @contextlib.contextmanager
-def lab(nodes: int, mtu: int = 1500) -> Iterator[Lab]:
+def lab(nodes: int, mtu: int = 1500, network: str = PRIVATE) -> Iterator[Lab]:
     """Create a lab with this many nodes, and remove it when the context exits."""
-    instance = Lab(nodes, mtu)
+    instance = Lab(nodes, mtu, network)
     try:
         instance.make()
         yield instance

@@ -223,10 +223,12 @@ class DockerMachine:
 
 
 @contextlib.contextmanager
-def create_machines(directory: Path, count: int) -> Iterator[list[DockerMachine]]:
+def create_machines(
+    directory: Path, count: int, network: str = netns.PRIVATE
+) -> Iterator[list[DockerMachine]]:
     """Provide machines n1, n2 and so on, not yet installed. Their logs stay in `directory`."""
     (directory / "shared/volumes").mkdir(parents=True, mode=0o700)
-    with netns.lab(count) as lab:
+    with netns.lab(count, network=network) as lab:
         machines = [DockerMachine(lab, name, directory) for name in lab.nodes]
         try:
             yield machines
