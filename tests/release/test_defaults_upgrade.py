@@ -90,7 +90,7 @@ def route(name: str, **settings: str) -> dict[str, str]:
 
 STACKS = {
     "shop": {
-        "plain": describe(**{"x-http": {"host": "plain.example.org", "port": 8000}}),
+        "plain": describe() | {"x-http": {"host": "plain.example.org", "port": 8000}},
         "own": describe_routes(
             route("own", middlewares="auth") | {"middlewares.auth.basicauth.users": USERS}
         ),
