@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from skep.domain.base import replace
 from skep.domain.claims import list_requests
 from skep.domain.rows.handovers import Exposure, ServiceHandover, Successor
 from skep.domain.rows.objects import Service
@@ -34,8 +35,21 @@ def find_withheld(service: Service, predecessors: Iterable[Service]) -> Exposure
         if successor.name == service.name
     ]
     if (own := service.handover) is not None:
-        parts += (own.withheld, own.released) if own.is_switched else (own.withheld,)
+        parts += (own.withheld, _find_handed_over(own)) if own.is_switched else (own.withheld,)
     return combine(parts)
+
+
+def _find_handed_over(handover: ServiceHandover) -> Exposure:
+    """Return what a service stops serving at the switch, even if its spec still declares it.
+
+    A service that remains keeps the routes that no successor gains until its next spec applies.
+    They may protect a path of its broader routes.
+    """
+    if handover.is_pruned:
+        return handover.released
+    gained = {key for new in handover.successors for key in new.gains.requests}
+    requests = tuple(key for key in handover.released.requests if key in gained)
+    return replace(handover.released, requests=requests)
 
 
 def find_served(service: Service, predecessors: Iterable[Service]) -> Exposure:

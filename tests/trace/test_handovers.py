@@ -605,22 +605,57 @@ def test_an_update_of_another_route_of_the_host_does_not_make_a_rename_a_split(
     finish(stage)
 
 
+def protect(service: ServiceSpec, rule: str) -> ServiceSpec:
+    router = "traefik.http.routers.admin"
+    return replace(service, labels=((f"{router}.middlewares", "login"), (f"{router}.rule", rule)))
+
+
 @pytest.mark.parametrize(("name", "is_at_once"), [("web", True), ("admin", False)])
 def test_protection_of_a_path_that_a_service_already_serves_applies_at_once(
     stage: Stage, name: str, is_at_once: bool
 ) -> None:
     """Otherwise, the service's broader route would send that path to its new tasks."""
     rule = f"{HOST} && PathPrefix(`/admin`)"
-    labels = (
-        ("traefik.http.routers.admin.middlewares", "login"),
-        ("traefik.http.routers.admin.rule", rule),
-    )
     web, api = app("web", routes=(ROUTE,)), app("api", routes=(replace(ROUTE, path="/api"),))
     client = start(stage, [rule], web, api)
-    changed = replace(app(name, 2, routes=(ROUTE,) if name == "web" else ()), labels=labels)
+    changed = protect(app(name, 2, routes=(ROUTE,) if name == "web" else ()), rule)
     deploy(stage, api, changed, *([] if name == "web" else [web]))
     run(stage, 4, stalled=(name,))
     assert client.seen[rule] == (["nothing", name] if is_at_once else ["nothing"])
+    finish(stage)
+
+
+def test_a_protected_route_stays_until_the_spec_that_edits_it_applies(stage: Stage) -> None:
+    """The update of another service of the host looks like a handover of the earlier rule."""
+    old, new = (f"{HOST} && PathPrefix(`{path}`)" for path in ("/admin", "/adm"))
+
+    def release(version: int, rule: str) -> None:
+        web = protect(app("web", version, routes=(ROUTE,)), rule)
+        api = app("api", version, routes=(replace(ROUTE, path="/api"),))
+        edge = after("web", "db", Condition.HEALTHY)
+        deploy(stage, web, api, app("db", version), dependencies=(edge,))
+
+    release(1, old)
+    finish(stage)
+    client = Client(stage, old, new)
+    release(2, new)
+    run(stage, 20, stalled=("db",))
+    assert client.seen == {old: ["web"], new: ["nothing"]}
+    finish(stage)
+    assert client.seen == {old: ["web", "nothing"], new: ["nothing", "web"]}
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["new", "pruned"])
+def test_a_host_is_never_served_without_a_protected_route_for_all_hosts(
+    stage: Stage, is_new: bool
+) -> None:
+    host, rule = "Host(`wiki.example.com`)", "PathPrefix(`/admin`)"
+    wiki = protect(app("wiki", routes=(HttpRoute(host="wiki.example.com"),)), rule)
+    client = start(stage, [host, rule], app("web", routes=(ROUTE,)), *([] if is_new else [wiki]))
+    deploy(stage, app("web", 2, routes=(ROUTE,)), app("slow"), *([wiki] if is_new else []))
+    for stalled in ("wiki", "slow"):
+        run(stage, 10, stalled=(stalled, "slow"))
+        assert (client.seen[host][-1] == "nothing") == (client.seen[rule][-1] == "nothing")
     finish(stage)
 
 

@@ -237,10 +237,14 @@ def _list_topics(exposure: Exposure) -> set[Hashable]:
 
 
 def _select(part: Exposure, other: Exposure) -> Exposure:
-    """Return the items of `part` that may receive the same traffic as an item of `other`."""
+    """Return the items of `part` that may receive the same traffic as an item of `other`.
+
+    A route for all hosts may protect a path of the other routes, so it never moves without them.
+    """
     if part.is_empty or other.is_empty:
         return Exposure()
     hosts, aliases = set(map(host_of, other.requests)), set(other.aliases)
+    is_any = bool(hosts) and ALL_HOSTS in hosts.union(map(host_of, part.requests))
     by_number = {(port.published, port.protocol): port for port in other.ports}
     return Exposure(
         ports=tuple(
@@ -249,11 +253,7 @@ def _select(part: Exposure, other: Exposure) -> Exposure:
             if (same := by_number.get((port.published, port.protocol)))
             if ports_overlap(port, same) or port.host_ip in (item.host_ip for item in other.ports)
         ),
-        requests=tuple(
-            key
-            for key in (part.requests if hosts else ())
-            if ALL_HOSTS in hosts or host_of(key) in hosts or host_of(key) == ALL_HOSTS
-        ),
+        requests=tuple(key for key in part.requests if is_any or host_of(key) in hosts),
         aliases=tuple(alias for alias in part.aliases if alias in aliases),
     )
 
