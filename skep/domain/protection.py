@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from skep.domain.base import Pairs
 from skep.domain.claims import (
+    ALL_HOSTS,
     Claimant,
     Router,
     drop_hosts,
@@ -158,15 +159,18 @@ def _find_https_gaps(resolver: _Resolver, claimant: Claimant) -> Iterator[Hazard
         (router, item) for router in read_routers(claimant.labels) for item in router.requests
     ]
     secured = {key_of(item) for router, item in routes if HTTPS in router.entry_points}
-    plain: dict[str, list[tuple[Router, Requests]]] = {}
-    for router, requests in routes:
-        if not router.has_tls and router.entry_points >= {HTTP, HTTPS}:
-            plain.setdefault(host_of(key_of(requests)), []).append((router, requests))
+    plain = [
+        (router, requests, host_of(key_of(requests)))
+        for router, requests in routes
+        if not router.has_tls and router.entry_points >= {HTTP, HTTPS}
+    ]
     for router, requests in routes:
         if (key := key_of(requests)) in secured or not router.is_guarded:
             continue
-        protection = resolver.find_protection(claimant, router)
-        for other, broader in plain.get(host_of(key), ()) if protection else ():
+        protection, host = resolver.find_protection(claimant, router), host_of(key)
+        for other, broader, other_host in plain if protection else ():
+            if host != other_host and ALL_HOSTS not in (host, other_host):
+                continue
             if _takes_from(router, requests, other, broader) and (
                 protection - resolver.find_protection(claimant, other)
             ):
@@ -216,9 +220,11 @@ def _find_test_gaps(
             protection - kept and _takes_from(router, requests, copy, broader)
             for copy, broader, kept in copies
         ):
+            # A service's rules must not name its test host.
+            named = host if router in read_routers(own.labels) else test_host
             yield Hazard(
                 reason=f"router {router.name[:40]!r} does not protect the test_host {test_host!r}",
-                remedy="add that host to its rule, or remove test_host",
+                remedy=f"add Host(`{named}`) to its rule, or remove test_host",
                 rule=router.rule,
             )
 

@@ -83,6 +83,8 @@ UNSAFE = {
     ),
     "would also serve HTTPS": routed(*SECURE, *REDIRECT, "routers.b.priority=99"),
     "'b' would also serve HTTPS, without the middlewares of 'a'": routed(*PLAIN, BROAD),
+    "'b' would also serve HTTPS, without": routed(*PLAIN, "routers.b.rule=PathPrefix(`/`)"),
+    "without the middlewares of 'a'": labeled("shop_web", f"routers.a.rule={ANY_A}", *PLAIN, BROAD),
     "'a' does not protect the test_host": with_test_host(
         labeled("shop_web", BROAD, f"routers.a.rule={ANY_A}", AUTH, USES_AUTH)
     ),
@@ -171,6 +173,16 @@ def test_test_host_needs_the_protection_of_other_services(store: MemoryStore) ->
     deploy("Host(`a.org`)", RULE, "routers.b.middlewares=auth")
     deploy("Host(`a.org`)", RULE, f"routers.c.rule={RULE}", "routers.c.middlewares=auth")
     assert find_deployed_hazards(store.tables.all(Service)) == {}
+
+
+def test_advice_for_a_test_host_works_for_the_same_service(store: MemoryStore) -> None:
+    def deploy(hosts: str) -> None:
+        rule = f"routers.a.rule=({hosts}) && PathPrefix(`/admin`)"
+        store.deploy(with_test_host(labeled("shop_web", BROAD, rule, AUTH, USES_AUTH)), name="shop")
+
+    with pytest.raises(Rejected, match=r"add Host\(`a.org`\) to its rule"):
+        deploy("HostRegexp(`^a[.]org$`)")
+    deploy("HostRegexp(`^a[.]org$`) || Host(`a.org`)")
 
 
 def test_deploy_cannot_prune_a_middleware_that_is_in_use(store: MemoryStore) -> None:
