@@ -312,6 +312,29 @@ def test_revocation_describes_the_grant(
     assert line.endswith(f": skep stack {advice} shop")
 
 
+@pytest.mark.parametrize("is_followed", [True, False])
+def test_revocation_lists_the_privileged_services_of_commits(
+    shell: Shell, git: GitServer, is_followed: bool
+) -> None:
+    act_as(shell, UserRole.ADMIN)
+    git.commit(AS_ROOT)
+    follow_private(shell, git, "--privileged")
+    assert is_followed or shell.skep("stack unfollow shop") == 0, shell.err
+    shell.cluster.act_as("admin")
+    assert shell.skep("user rm anna") == 0, shell.err
+    assert "skep service rm shop_web" in shell.err
+
+
+def test_revocation_lists_a_grant_under_another_name(shell: Shell, git: GitServer) -> None:
+    act_as(shell, UserRole.ADMIN)
+    assert shell.skep(f"user create eve --role admin --file {shell.directory / 'eve'}") == 0
+    shell.cluster.act_as("eve")
+    follow_private(shell, git, "--privileged")
+    shell.cluster.act_as("admin")
+    assert shell.skep("user rm anna") == 0, shell.err
+    assert ", by eve) and its webhook: skep stack unfollow shop" in shell.err
+
+
 def test_account_of_a_followed_stack_cannot_be_removed(shell: Shell, git: GitServer) -> None:
     follow_private(shell, git)
     assert shell.skep("user rm stack:shop") == 5

@@ -103,6 +103,28 @@ def test_what_an_admin_may_have_set_up_as_someone_else_is_listed(shell: Shell, h
     assert f"admin spare (by {helper or 'root'}" in shell.err
 
 
+def test_admins_who_issued_credentials_to_each_other_are_listed(shell: Shell) -> None:
+    for author, line in (
+        ("mallory", "create eve --role admin"),
+        ("eve", "create spare --role admin"),
+        ("spare", "rotate eve --file second"),
+        ("olga", "create vera --role viewer"),
+        ("olga", "rm mallory"),
+    ):
+        shell.cluster.act_as(author)
+        succeed(shell, f"user {line}")
+    assert list_commands(shell) == ["user rm eve", "user rm spare"]
+
+
+def test_changes_of_an_earlier_admin_are_not_listed(shell: Shell) -> None:
+    succeed(shell, "user create newest --role admin")
+    shell.cluster.act_as("mallory")
+    succeed(shell, f"stack deploy shop -d -c {shell.file(STACK)}")
+    shell.cluster.act_as("olga")
+    succeed(shell, "user rm newest")
+    assert list_commands(shell) == []
+
+
 def test_later_user_with_the_same_name_has_set_up_nothing(shell: Shell) -> None:
     shell.cluster.act_as("mallory")
     succeed(shell, "user create spare --role admin")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
+from skep.domain.base import replace
 from skep.domain.principal import Principal, followed_stack
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.backups import BackupDestination
@@ -20,7 +21,12 @@ from skep.domain.rows.users import User, UserRole
 from skep.explain.node_removal import advise_removal
 from skep.explain.text import printable
 from skep.identity import authority as authorities
-from skep.manager.database.store.core.authors import find_author, is_granted
+from skep.manager.database.store.core.authors import (
+    find_author,
+    identify_caller,
+    is_granted,
+    principal_of,
+)
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.services.revisions import stack_name
@@ -76,40 +82,54 @@ def _is_user(principal: Principal, user: User) -> bool:
     return (principal.user, principal.user_created_at_ns) == (user.id, user.created_at_ns)
 
 
-def _list_credentials(view: View, user: User) -> Iterator[str]:
+def _list_credentials(tx: Transaction, user: User) -> Iterator[str]:
     rows: list[tuple[User | NotificationChannel | BackupDestination | Registry, str, str]] = []
-    for other in view.all(User):
+    for other in tx.all(User):
         if other.serials and other.id != user.id:
             rows.append((other, f"{other.role.value} {other.id}", f"user rm {other.id}"))
-    for channel in view.all(NotificationChannel):
+    for channel in tx.all(NotificationChannel):
         rows.append((channel, f"notification channel {channel.id}", f"notify rm {channel.id}"))
-    for row in view.all(BackupDestination):
+    for row in tx.all(BackupDestination):
         if row.endpoint is not None:
             rows.append((row, f"backup destination {row.id}", f"backup destination rm {row.id}"))
-    for registry in view.all(Registry):
+    for registry in tx.all(Registry):
         command = f"registry logout {shlex.quote(registry.name)}"
         rows.append((registry, f"credentials for registry {registry.name}", command))
     for item, subject, command in sorted(rows, key=lambda entry: entry[1]):
         if item.author is not None and _is_user(item.author, user):
             yield f"{subject}: skep {command}"
-        elif author := _describe_possible_alias(view, item.author, item.updated_at_ns, user):
+        elif author := _describe_possible_alias(tx, item.author, item.updated_at_ns, user):
             yield f"{subject} ({author}): skep {command}"
 
 
-def _describe_possible_alias(view: View, author: Principal | None, at_ns: int, user: User) -> str:
+def _describe_possible_alias(
+    tx: Transaction, author: Principal | None, at_ns: int, user: User
+) -> str:
     """Describe the author of a change if an admin may be behind it, or return "".
 
-    An admin can become root on a manager, or create another admin and remove it afterward.
+    An admin can become root on a manager, or create other admins. These can remove each other, or
+    issue each other's credentials, so the recorded authors need not lead back to the first one.
     """
     if user.role is not UserRole.ADMIN or at_ns < user.created_at_ns:
         return ""
     if author is None:
         return "author unknown"  # 0.4.0 recorded no authors.
-    if not author.is_admin or followed_stack(author.name):
+    if not author.is_admin:
         return ""
+    if stack := followed_stack(author.name):
+        if (source := tx.get(GitSource, stack)) is None or not source.is_privileged:
+            return "by a commit"
+        author = _identify_grantor(source)
     if not author.user:
         return "by root on a manager"
-    return "" if find_author(view, author) else f"by {author.user}, who has been removed"
+    if (other := find_author(tx, author)) is None:
+        return f"by {author.user}, who has been removed"
+    is_trusted = other.created_at_ns < user.created_at_ns or author == identify_caller(tx)
+    return "" if is_trusted else f"by {author.user}"
+
+
+def _identify_grantor(source: GitSource) -> Principal:
+    return replace(principal_of(source.owner), user_created_at_ns=source.owner_created_at_ns)
 
 
 def _list_nodes(view: View, user: User) -> Iterator[str]:
@@ -122,15 +142,18 @@ def _list_nodes(view: View, user: User) -> Iterator[str]:
             )
 
 
-def _list_sources(view: View, user: User) -> Iterator[str]:
+def _list_sources(tx: Transaction, user: User) -> Iterator[str]:
     author = f"{user.role.value} {user.id}"
     identities = (author, user.created_at_ns), (author, 0)
-    for source in sorted(view.all(GitSource), key=lambda source: source.id):
-        keys = view.get(StackKeys, source.id) or StackKeys(id=source.id)
-        if (source.owner, source.owner_created_at_ns) in identities:
+    for source in sorted(tx.all(GitSource), key=lambda source: source.id):
+        keys = tx.get(StackKeys, source.id) or StackKeys(id=source.id)
+        is_own = (source.owner, source.owner_created_at_ns) in identities
+        alias = _describe_possible_alias(tx, _identify_grantor(source), source.updated_at_ns, user)
+        if is_own or alias:
             role = "admin" if source.is_privileged else "deployer"
-            subject = f"followed stack {source.id} ({role} permissions for {source.spec.url})"
-            if is_granted(view, source):
+            grant = f"{role} permissions for {source.spec.url}{'' if is_own else f', {alias}'}"
+            subject = f"followed stack {source.id} ({grant})"
+            if is_granted(tx, source):
                 yield f"{subject} and its webhook: skep stack unfollow {source.id}"
             else:
                 yield f"{subject}, paused until you confirm it: skep stack follow {source.id}"
@@ -138,21 +161,21 @@ def _list_sources(view: View, user: User) -> Iterator[str]:
             yield f"Git credentials of stack {source.id}: skep stack unfollow {source.id}"
 
 
-def _list_workloads(view: View, user: User) -> Iterator[str]:
+def _list_workloads(tx: Transaction, user: User) -> Iterator[str]:
     author = f"{user.role.value} {user.id}"
-    for operation in view.all(Operation):
+    for operation in tx.all(Operation):
         is_own = operation.author == author and operation.created_at_ns >= user.created_at_ns
         if is_own and not operation.is_finished:
             subject = f"{operation.kind.value} of {operation.subject}"
             yield f"{subject}: skep operation cancel {operation.id}"
-    for service in sorted(view.all(Service), key=lambda service: service.name):
-        row = view.get(Revision, revision_id(service.id, service.revision))
+    for service in sorted(tx.all(Service), key=lambda service: service.name):
+        row = tx.get(Revision, revision_id(service.id, service.revision))
         is_own = _is_author(service, row, user)
-        alias = row and _describe_possible_alias(view, row.spec_author, row.created_at_ns, user)
+        alias = row and _describe_possible_alias(tx, row.spec_author, row.created_at_ns, user)
         if service.is_removing or not (is_own or alias):
             continue
         kind, detail = "service" if service.one_off is None else "run", ""
-        if restriction := restriction_of_services(view, stack_name(view, service), [service]):
+        if restriction := restriction_of_services(tx, stack_name(tx, service), [service]):
             detail = "admin-only" if restriction.is_admin_only else "uses other stacks' objects"
             detail = f" ({detail})" if is_own else f" ({detail}, {alias})"
         if is_own or restriction:
