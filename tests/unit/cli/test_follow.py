@@ -335,6 +335,13 @@ def test_revocation_lists_a_grant_under_another_name(shell: Shell, git: GitServe
     assert ", by eve) and its webhook: skep stack unfollow shop" in shell.err
 
 
+def test_privileged_grant_does_not_lock_out_the_stack_itself(shell: Shell, git: GitServer) -> None:
+    follow_private(shell, git)
+    git.commit(AS_ROOT)
+    assert shell.skep("stack follow shop -y --privileged") == 0, shell.err
+    assert "read-only" not in shell.err
+
+
 def test_account_of_a_followed_stack_cannot_be_removed(shell: Shell, git: GitServer) -> None:
     follow_private(shell, git)
     assert shell.skep("user rm stack:shop") == 5

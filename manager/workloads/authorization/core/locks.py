@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from skep.domain.base import ServiceId, VolumeId, replace
 from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
-from skep.domain.rows.users import User, UserRole
+from skep.domain.rows.users import User, UserRole, is_stack_account
 from skep.explain.text import join_names
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -83,8 +83,15 @@ class Locks:
 
 
 def describe_lockouts(tx: Transaction, stack: str) -> tuple[str, ...]:
-    """Return a note if a transaction makes a stack read-only for any of its deployers."""
-    users = [row for row in tx.all(User) if row.role is UserRole.DEPLOYER and row.covers(stack)]
+    """Return a note if a transaction makes a stack read-only for any of its deployers.
+
+    A followed stack's account only holds limits. What commits may do depends on the grant.
+    """
+    users = [
+        row
+        for row in tx.all(User)
+        if row.role is UserRole.DEPLOYER and row.covers(stack) and not is_stack_account(row.id)
+    ]
     if not users:
         return ()
     before, after = Owners(tx), Owners(Transaction(_with_new_volumes(tx, stack), tx.now_ns))
