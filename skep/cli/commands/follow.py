@@ -118,14 +118,14 @@ def _build_spec(options: FollowOptions, old: GitSource | None) -> GitSpec:
         files=tuple(options.files) or spec.files,
         env_files=tuple(options.env_files) or spec.env_files,
         profiles=tuple(options.profiles) or spec.profiles,
-        prune=options.prune or spec.prune,
+        prune=spec.prune if options.prune is None else options.prune,
     )
 
 
 async def _plan(
     cluster: Cluster, options: FollowOptions, spec: GitSpec, credentials: GitCredentials | None
 ) -> FollowStackResponse:
-    privileged = options.privileged if options.privileged or options.url else None
+    privileged = bool(options.privileged) if options.url else options.privileged
     try:
         return await cluster.git.plan(
             options.name, spec, credentials=credentials, privileged=privileged

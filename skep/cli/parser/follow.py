@@ -28,12 +28,12 @@ class FollowOptions(StackNameOptions, WaitOptions):
     files: list[str]
     env_files: list[str]
     profiles: list[str]
-    prune: bool
+    prune: bool | None
     username: str | None
     password_stdin: bool
     identity_file: str | None
     ca_file: str | None
-    privileged: bool
+    privileged: bool | None
     force: bool
     accept_new_storage: bool
 
@@ -54,7 +54,8 @@ def add_follow_commands(stack: Subparsers) -> None:
     text = "file in the repository with variables; can be repeated (default: .env)"
     follow.values("--env-file", "FILE", text, dest="env_files")
     follow.values("--profile", "NAME", "also deploy the services in this profile", dest="profiles")
-    follow.switch("--prune", "remove services that are no longer in the stack files")
+    text = "remove services that are no longer in the stack files"
+    follow.add_argument("--prune", action="store_true", default=None, help=text)
     text = "username for HTTPS; prompts for a token or password"
     follow.value("-u --username", "NAME", text, type=nonempty)
     follow.switch("--password-stdin", "read the token or password for HTTPS from stdin")
@@ -63,7 +64,7 @@ def add_follow_commands(stack: Subparsers) -> None:
     text = "CA certificate of the HTTPS server, in PEM format"
     follow.value("--ca-file", "FILE", text, type=nonempty)
     text = "give commits admin permissions, instead of those of a deployer of this stack"
-    follow.switch("--privileged", text)
+    follow.add_argument("--privileged", action="store_true", default=None, help=text)
     follow.switch("--force -y --yes", "do not prompt for confirmation")
     waiting(follow, for_updates=True)
     storage_confirmation(follow)

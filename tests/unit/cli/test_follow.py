@@ -342,6 +342,14 @@ def test_privileged_grant_does_not_lock_out_the_stack_itself(shell: Shell, git: 
     assert "read-only" not in shell.err
 
 
+def test_switches_can_be_turned_off_without_the_url(shell: Shell, git: GitServer) -> None:
+    follow_private(shell, git, "--privileged --prune")
+    for flags, is_on in (("", True), ("--privileged=false --prune=false", False)):
+        assert shell.skep(f"stack follow shop -y {flags}") == 0, shell.err
+        source = get_source(shell)
+        assert (source.is_privileged, source.spec.prune) == (is_on, is_on)
+
+
 def test_account_of_a_followed_stack_cannot_be_removed(shell: Shell, git: GitServer) -> None:
     follow_private(shell, git)
     assert shell.skep("user rm stack:shop") == 5
