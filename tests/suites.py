@@ -164,7 +164,7 @@ SUITES: Mapping[str, Suite] = {
         "the commands in the documentation",
         ("pages",),
         targets=("package",),
-        tools=_NSPAWN,
+        tools=(*_NSPAWN, "tcpdump"),
         reads_all_files=True,
     ),
     "recipes": Suite("the recipes for clustered software", ("recipes",), command=_UNCAPTURED),

@@ -44,6 +44,11 @@ RESPONSES = {
     ("broken.example.org/",): 200,
     ("broken.example.org/admin/",): 200,
 }
+# A UDP port looks closed unless a task has bound it.
+UDP_SERVER = (
+    "import signal, socket; server = socket.socket(type=socket.SOCK_DGRAM); "
+    "server.bind(('', 8125)); signal.pause()"
+)
 UNPROTECTED = ("broken.example.org/admin/",)
 
 
@@ -94,7 +99,7 @@ STACKS = {
         "own": describe_routes(
             route("own", middlewares="auth") | {"middlewares.auth.basicauth.users": USERS}
         ),
-        "db": describe(ports=["5432:8000", "8125:8125/udp", "127.0.0.1:6379:8000"]),
+        "db": describe(ports=["5432:8000", "127.0.0.1:6379:8000"]),
     },
     "wiki": {"web": describe_routes(route("shared", middlewares="login"))},
     "tools": {"web": describe_routes(route("internal", entrypoints="internal"))},
@@ -226,8 +231,10 @@ def deploy_routes(site: Site) -> None:
         node.execute("install", str(traefik), "/usr/local/bin/traefik")
     admin.skep("ingress", "enable", "--engine", "process", "--program", "/usr/local/bin/traefik")
     label = f"traefik.http.middlewares.login.basicauth.users={USERS}"
-    options = ("--engine", "process", "--replicas", "0", "--label", label)
+    options = ["--engine", "process", "--replicas", "0", "--label", label]
     admin.skep("service", "create", "--name", "middlewares", *options, "--", "true")
+    options = ["--engine", "process", "--publish", "8125:8125/udp"]
+    admin.skep("service", "create", "--name", "udp", *options, "--", "python3", "-c", UDP_SERVER)
     for name, services in STACKS.items():
         admin.write({f"{name}.yml": json.dumps({"services": services})})
         admin.skep("stack", "deploy", "-c", f"{name}.yml", name)
@@ -348,7 +355,8 @@ def test_upgrade_keeps_what_works_and_names_the_new_defaults(site: Site) -> None
     deploy_routes(site)
     follow_repositories(site)
     tokens, ports, containers = site.read_tokens(), site.scan(), site.list_containers()
-    assert all(found >= parse_ports("80-84,5432,7416-7417/tcp 8125/udp") for found in ports)
+    for found in ports:
+        assert parse_ports("80-84,5432,7416-7417/tcp 8125/udp") - found == set()
 
     upgrade(site)
     check_routes(site)
