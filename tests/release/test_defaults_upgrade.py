@@ -307,10 +307,10 @@ def check_checklist(site: Site, ports: list[set[Port]]) -> None:
     items = site.read_checklist()
     print(json.dumps(items, indent=1))
     problems = {
-        "encryption": "public address of n1 and n2 without a mesh",
-        "listeners": "public address of n1 and n2, which is no longer the default",
-        "https": "routes of blog_web and tools_web are missing protection",
-        "ports": "database port of admin-privileged_web and shop_db",
+        "encryption": "public address of n1, n2 without a mesh",
+        "listeners": "public address of n1, n2, which is no longer the default",
+        "https": "routes of blog_web, tools_web are missing protection",
+        "ports": "database port of admin-privileged_web, shop_db",
     }
     for topic, problem in problems.items():
         assert (items[topic]["result"], problem in items[topic]["message"]) == ("failed", True)
