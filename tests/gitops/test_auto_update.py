@@ -121,5 +121,5 @@ def test_update_needs_the_permissions_of_its_deployer(
     check(cluster, "blog")
     title = "Automatic update of service blog_web failed"
     eventually(lambda: any(title in str(item) for item in messages), WITHIN_S, "it is reported")
-    assert "'anna' has been removed" in check(cluster, "blog")[1]["auto_update_details"]
+    assert "deployer anna has been removed" in check(cluster, "blog")[1]["auto_update_details"]
     assert cluster.sdk.stacks.get("blog").revision == 2
