@@ -42,15 +42,15 @@ def join_token(options: JoinTokenOptions) -> None:
         response = await cluster.membership.join_token(
             role, rotate=rotate_token, lifetime_s=lifetime_s
         )
+        if options.quiet:
+            print(response.token)
+            return
         if response.expires_at_ns is not None:
             expires_at = datetime.datetime.fromtimestamp(
                 response.expires_at_ns // SECOND_NS
             ).astimezone()
             advice = "; for machines that start later, add --expires DURATION" * is_cloud_init
             output.note(f"this token expires at {expires_at:%Y-%m-%d %H:%M %Z}{advice}")
-        if options.quiet:
-            print(response.token)
-            return
         flags = mesh.format_join_flags(location, response.mesh_mtu)
         if is_cloud_init:
             print(cloudinit.user_data(response.token, response.managers, source, flags), end="")

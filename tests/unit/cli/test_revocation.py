@@ -31,6 +31,7 @@ def read_tokens(shell: Shell) -> set[str]:
     tokens = set()
     for role in ("worker", "manager"):
         succeed(shell, f"join-token {role} -q")
+        assert shell.err == ""
         tokens.add(shell.out)
     return tokens
 
