@@ -659,6 +659,17 @@ def test_a_host_is_never_served_without_a_protected_route_for_all_hosts(
     finish(stage)
 
 
+def test_a_protected_route_moves_although_another_handover_of_the_host_waits(stage: Stage) -> None:
+    """In a gap, the broader route of "web" would serve the path to anyone."""
+    rule, path = (f"{HOST} && PathPrefix(`{path}`)" for path in ("/admin", "/api"))
+    api = app("api", routes=(replace(ROUTE, path="/api"),))
+    client = start(stage, [rule, path], protect(app("web", routes=(ROUTE,)), rule), api)
+    deploy(stage, app("web", 2, routes=(ROUTE,)), protect(replace(api, name="back"), rule))
+    run(stage, 10, stalled=("web",))
+    finish(stage)
+    assert client.seen == {rule: ["web", "back"], path: ["api", "back"]}
+
+
 def test_jobs_that_share_storage_are_renamed_together(stage: Stage) -> None:
     for names in ("ab", "cd"):
         jobs = (app(name, mounts=(DATA,), mode=ServiceMode.REPLICATED_JOB) for name in names)
