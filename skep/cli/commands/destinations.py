@@ -40,6 +40,8 @@ _USAGE_FIELDS: Fields[BackupUsage] = (
 @session.on_cluster
 async def set_(cluster: Cluster, options: DestinationSetOptions) -> None:
     """Add a destination or, without a URL, change an existing one."""
+    if options.shared_credentials is False and options.worker_credentials is None:
+        raise Failure("--shared-credentials=false requires --worker-credentials", Exit.USAGE)
     url = options.url
     view = await (_update(cluster, options) if url is None else _add(cluster, url, options))
     print(view.name)
@@ -53,7 +55,7 @@ async def _add(cluster: Cluster, url: str, options: DestinationSetOptions) -> Ba
         options.name,
         *read_endpoint(url, options),
         _read_worker_credentials(options),
-        shared_credentials=options.shared_credentials,
+        shared_credentials=bool(options.shared_credentials),
         stacks=options.stack,
     )
 
@@ -66,7 +68,7 @@ async def _update(cluster: Cluster, options: DestinationSetOptions) -> BackupDes
         endpoint=read_endpoint_flags("", options) if has_endpoint else None,
         manager_credentials=None if path is None else read_credentials(path),
         worker_credentials=_read_worker_credentials(options),
-        shared_credentials=options.shared_credentials,
+        shared_credentials=bool(options.shared_credentials),
         stacks=options.stack,
         limit_bytes=options.limit,
         stack_limit_bytes=options.stack_limit,

@@ -30,7 +30,7 @@ class DestinationSetOptions(ClusterOptions, EndpointOptions):
     name: str
     url: str | None
     worker_credentials: str | None
-    shared_credentials: bool
+    shared_credentials: bool | None
     stack: list[str]
     limit: int | None
     stack_limit: int | None
@@ -67,7 +67,7 @@ def _destination_flags(parser: Parser) -> None:
     text = "credentials for workers, which should not allow deletion; same format as --credentials"
     parser.value("--worker-credentials", "FILE", text)
     text = "give workers the credentials with full access, which lets them delete backups"
-    parser.switch("--shared-credentials", text)
+    parser.add_argument("--shared-credentials", action="store_true", default=None, help=text)
     text = "allow only matching stacks, such as 'shop-*'; '*' allows all (repeatable)"
     parser.values("--stack", "PATTERN", text)
 

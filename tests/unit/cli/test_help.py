@@ -34,6 +34,7 @@ def walk_commands(parser: argparse.ArgumentParser) -> Iterator[argparse.Argument
         ("cluster restore skep.backup --context prod", "restored to a new cluster"),
         ("backup policy --schedule off --keep 3", "takes no settings"),
         ("backup destination set s3 s3:https://example.org/b --limit 1G", "only to"),
+        ("backup destination set s3 --shared-credentials=false", "requires --worker-credentials"),
         ("join-token worker --package https://example.org/skep.deb", "requires --format"),
         ("join-token worker -q --format cloud-init", "cannot be used with"),
         ("node resolve-duplicate w1", "required: --keep"),
