@@ -50,7 +50,7 @@ def follow(options: FollowOptions) -> None:
     async def script(cluster: Cluster) -> None:
         old = await _find_source(cluster, options)
         spec = _build_spec(options, old)
-        planned = await _plan(cluster, options, spec, credentials)
+        planned = await _plan(cluster, options, spec, credentials, old)
         await _confirm(cluster, options, planned, old)
         is_accepted = planned.plan is not None and planned.plan.has_new_storage
         following = await cluster.git.follow(
@@ -123,7 +123,11 @@ def _build_spec(options: FollowOptions, old: GitSource | None) -> GitSpec:
 
 
 async def _plan(
-    cluster: Cluster, options: FollowOptions, spec: GitSpec, credentials: GitCredentials | None
+    cluster: Cluster,
+    options: FollowOptions,
+    spec: GitSpec,
+    credentials: GitCredentials | None,
+    old: GitSource | None,
 ) -> FollowStackResponse:
     privileged = bool(options.privileged) if options.url else options.privileged
     try:
@@ -135,6 +139,11 @@ async def _plan(
             output.note(f"commit {commit[:12]} cannot be deployed, so nothing was changed")
         for warning in error.warnings:
             output.note(f"skep: {printable(warning)}")
+        if options.privileged is False and old is not None and old.is_privileged:
+            output.note(
+                "commits still have admin permissions; to end the grant now, run: "
+                f"skep stack unfollow {options.name}"
+            )
         first, *others = (_describe_error(item) for item in (error, *error.others))
         failure = failure_with_message(error, first)
         failure.others = tuple(others)

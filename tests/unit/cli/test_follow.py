@@ -350,6 +350,16 @@ def test_switches_can_be_turned_off_without_the_url(shell: Shell, git: GitServer
         assert (source.is_privileged, source.spec.prune) == (is_on, is_on)
 
 
+def test_grant_that_a_service_needs_is_ended_by_unfollowing(shell: Shell, git: GitServer) -> None:
+    follow_private(shell, git)
+    git.commit(AS_ROOT)
+    assert shell.skep("stack follow shop -y --privileged") == 0, shell.err
+    assert shell.skep("stack follow shop -y --privileged=false") != 0
+    assert get_source(shell).is_privileged
+    assert "skep stack unfollow shop" in shell.err
+    assert shell.skep("stack unfollow shop") == 0, shell.err
+
+
 def test_account_of_a_followed_stack_cannot_be_removed(shell: Shell, git: GitServer) -> None:
     follow_private(shell, git)
     assert shell.skep("user rm stack:shop") == 5
