@@ -670,6 +670,16 @@ def test_a_protected_route_moves_although_another_handover_of_the_host_waits(sta
     assert client.seen == {rule: ["web", "back"], path: ["api", "back"]}
 
 
+def test_a_protected_route_stays_while_its_service_is_renamed_with_downtime(stage: Stage) -> None:
+    """In a gap, the broader route of "web" would serve the path to anyone."""
+    rule, web = f"{HOST} && PathPrefix(`/admin`)", app("web", routes=(ROUTE,))
+    admin = protect(app("admin", mounts=(DATA,)), rule)
+    client = start(stage, [rule], web, admin)
+    deploy(stage, web, replace(admin, name="back"))
+    finish(stage)
+    assert client.seen[rule] == ["admin", "back (down)", "back"]
+
+
 def test_jobs_that_share_storage_are_renamed_together(stage: Stage) -> None:
     for names in ("ab", "cd"):
         jobs = (app(name, mounts=(DATA,), mode=ServiceMode.REPLICATED_JOB) for name in names)

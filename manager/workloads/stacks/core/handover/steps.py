@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence, Set
 
 from skep.domain.base import replace
-from skep.domain.exposure import get_declared, list_takers
+from skep.domain.exposure import get_declared, list_takers, subtract
 from skep.domain.messages.endpoints import is_serving
-from skep.domain.rows.handovers import ServiceHandover, Successor
+from skep.domain.rows.handovers import Exposure, ServiceHandover, Successor
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
@@ -61,6 +61,7 @@ def retire(tx: Transaction, old: Service) -> None:
     if old.is_removing:
         return
     _pass_on_claims(tx, old)
+    _pass_on_routes(tx, old)
     mark_removed(tx, _pass_on_vips(tx, old))
 
 
@@ -233,6 +234,27 @@ def _pass_on_claims(tx: Transaction, old: Service) -> None:
         claims |= {claim.requests: claim for claim in released if claim.requests in requests}
         if (inherited := tuple(claims[key] for key in sorted(claims))) != new.claims:
             tx.update(replace(new, claims=inherited))
+
+
+def _pass_on_routes(tx: Transaction, old: Service) -> None:
+    """Stop the other handovers from withholding the routes that a retiring service hands over.
+
+    Otherwise, a broader route would get their requests until the successor is ready. A switch has
+    the same effect (see `find_withheld`), but this service's row is about to be deleted.
+    """
+    gained = {new.name: new.gains.requests for new in old.list_successors()}
+    if not any(gained.values()):
+        return
+    rows = (row for row in list_services(tx, old.stack_id or "") if row.id != old.id)
+    others = [(row, row.handover) for row in rows if row.handover and not row.is_removing]
+    kept = {key for _, handover in others for key in handover.released.requests}
+    for row, handover in others:
+        successors = []
+        for new in handover.successors:
+            moved = tuple(key for key in gained.get(new.name, ()) if key not in kept)
+            successors.append(replace(new, gains=subtract(new.gains, Exposure(requests=moved))))
+        if (changed := replace(handover, successors=tuple(successors))) != handover:
+            tx.update(replace(row, handover=changed))
 
 
 def _pass_on_vips(tx: Transaction, old: Service) -> Service:
