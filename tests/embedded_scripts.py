@@ -8,7 +8,7 @@ import sys
 import yaml
 
 from skep.cli.completion.scripts import SCRIPTS
-from skep.machine.remote import facts, setup
+from skep.machine.remote import facts, setup, sources
 from skep.machine.remote.cloudinit import parse_source, user_data
 from skep.worker.adapters import watchdog
 from skep.worker.volumes.adapters import operations as volumes
@@ -29,6 +29,7 @@ EMBEDDED_SCRIPTS = {
     "facts": facts.PROBE_SCRIPT,
     "installation": setup.INSTALL,
     "read agent config": setup.READ_AGENT_CONFIG,
+    "package build": sources.BUILD,
     "joining": _join_script(),
     "move prologue": transfers._PROLOGUE,
     "move": transfers._RECEIVE.format(checksum=""),

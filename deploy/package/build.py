@@ -1,6 +1,6 @@
 """Build a .deb for Debian and Ubuntu and a .tar.gz for other systems, per architecture.
 
-    python deploy/package/build.py [--arch amd64|arm64]... [--folder dist]
+    python deploy/package/build.py [--arch amd64|arm64]... [--format deb|all] [--folder dist]
 
 Wheels for different Python versions differ only in their extension modules, and those have the
 version in their file names. All sets are therefore unpacked into one directory, and the package
@@ -33,11 +33,10 @@ from skep.cli.completion.scripts import SCRIPTS  # noqa: E402
 from skep.cli.parser import command_line  # noqa: E402
 from skep.domain.compatibility import OLDEST_RELEASE, EarlierRelease  # noqa: E402
 from skep.machine import upgrade_check  # noqa: E402
+from skep.machine.remote.sources import PYTHONS  # noqa: E402
 from tests.support.docs import copy_pages  # noqa: E402
 from tests.support.suite import Unavailable, suite_root, versions  # noqa: E402
 
-# The versions in Debian 12, Ubuntu 24.04 and Debian 13. A package can depend only on a range.
-PYTHONS = ("3.11", "3.12", "3.13")
 # Debian packages bundled in the tarball, along with their dependencies.
 SUITE, SUITE_PYTHON = "bookworm", "3.11"
 SUITE_PACKAGES = ("libnftables1", "libpython3-stdlib", "libstdc++6", "python3")
@@ -284,8 +283,8 @@ def make_archive(tree: Path, arch: str, target: Path) -> None:
     subprocess.run(command, check=True)
 
 
-def build(archs: Iterable[str], target: Path) -> None:
-    """Build the packages for these architectures."""
+def build(archs: Iterable[str], target: Path, *, with_archive: bool) -> None:
+    """Build the .deb, and optionally the tarball, for these architectures."""
     target.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as work:
         wheel_dir = Path(work, "wheels")
@@ -297,8 +296,9 @@ def build(archs: Iterable[str], target: Path) -> None:
             fill(tree, wheel_dir, arch)
             name = f"skep_{__version__}_{arch}"
             make_deb(tree, arch, target / f"{name}.deb")
-            shutil.rmtree(tree / "DEBIAN")
-            make_archive(tree, arch, target / f"{name}.tar.gz")
+            if with_archive:
+                shutil.rmtree(tree / "DEBIAN")
+                make_archive(tree, arch, target / f"{name}.tar.gz")
 
 
 def main() -> None:
@@ -310,17 +310,17 @@ def main() -> None:
         choices=wheels.MACHINES,
         help="architecture to build for (default: all)",
     )
+    parser.add_argument(
+        "--format", choices=("deb", "all"), default="all", help="deb omits the tarball"
+    )
     parser.add_argument("--folder", dest="directory", type=Path, default=ROOT / "dist")
     args = parser.parse_args()
-    commit_time = subprocess.run(
-        ("git", "-C", ROOT, "log", "-1", "--format=%ct"),
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    os.environ.setdefault("SOURCE_DATE_EPOCH", commit_time.stdout.strip() or "0")
+    if "SOURCE_DATE_EPOCH" not in os.environ:
+        command = ("git", "-C", ROOT, "log", "-1", "--format=%ct")
+        commit_time = subprocess.run(command, capture_output=True, text=True, check=False)
+        os.environ["SOURCE_DATE_EPOCH"] = commit_time.stdout.strip() or "0"
     try:
-        build(args.arch or wheels.MACHINES, args.directory)
+        build(args.arch or wheels.MACHINES, args.directory, with_archive=args.format == "all")
     except Unavailable as error:
         sys.exit(f"build.py: {error}")
 
