@@ -108,6 +108,9 @@ in progress. The lookup has its own deadline."""
 NEEDS_IDENTITY = "needs-identity"
 """The error detail that is set when a server requires a client certificate and none was given."""
 
+LOGIN_FAILED = "login-failed"
+"""The error detail that is set when SSH failed for a reason that retrying will not fix."""
+
 FAILED_ADDRESS = "failed-address"
 """The error detail that is set when a connection failed, rather than a handler. Its value is the
 peer's address, and is preserved when a manager forwards the error.

@@ -29,3 +29,14 @@ def create_socket_directory() -> str:
         return ""
     is_private = status.st_uid == os.geteuid() and status.st_mode == stat.S_IFDIR | 0o700
     return path if is_private else ""
+
+
+def try_lock(descriptor: int) -> bool:
+    """Lock a file in the socket directory until it is closed. Return False if it is locked."""
+    import fcntl
+
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

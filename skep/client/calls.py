@@ -4,15 +4,17 @@ Every attempt of a write uses the same request ID. The cluster stores the respon
 so retrying after a lost response does not apply the write twice.
 
 Managers can be replaced while a client is running, so the client periodically refreshes their
-addresses. It also keeps the initial addresses, which may be the only ones that it can reach.
+addresses. It also keeps the initial addresses, which may be the only ones that it can reach. A
+client that uses SSH keeps only those, because the control ports are probably closed to it.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar, cast
 
+from skep import ssh
 from skep.api import codec
 from skep.client.env import ClientEnv
 from skep.client.errors import (
@@ -34,9 +36,17 @@ from skep.domain.messages.control import (
     RemoveRequest,
     RemoveResponse,
 )
-from skep.errors import FAILED_ADDRESS, NEEDS_IDENTITY, WAITING, CallError, Code, Rejected
+from skep.errors import (
+    FAILED_ADDRESS,
+    LOGIN_FAILED,
+    NEEDS_IDENTITY,
+    WAITING,
+    CallError,
+    Code,
+    Rejected,
+)
 from skep.runtime.backoff import backoff_delay
-from skep.runtime.env import Stream
+from skep.runtime.env import Channel, Stream
 
 SERVICE = "skep.v1.Control"
 
@@ -70,6 +80,13 @@ def is_write(method: str, request: Struct) -> bool:
     return not (method.startswith(_READ_PREFIXES) or method in _OTHER_READS)
 
 
+class LoginChannel(Channel, Protocol):
+    """The channel of an ssh:// address."""
+
+    async def log_in(self) -> None:
+        """Prepare for a call, which may involve prompts. Raise CallError on failure."""
+
+
 class Caller:
     """Sends calls to the managers, failing over when the current manager stops responding."""
 
@@ -89,6 +106,9 @@ class Caller:
         self.tasks = env.tasks
         self.deadline_s = deadline_s
         self.addresses = tuple(addresses)
+        self.uses_ssh = any(map(ssh.is_address, addresses))
+        self.login_errors: dict[str, str] = {}
+        """The messages of SSH failures that the user must fix, by address."""
         self._initial_addresses = self.addresses
         self._env = env
         self._decode = codec.decode_revealed if reveal_tasks else codec.decode
@@ -193,7 +213,7 @@ class Caller:
             limit_s = await attempts.next()
             address = self.current
             try:
-                channel = self._channels[address]
+                channel = await self._prepare_channel(address, attempts)
                 payload = await channel.call(f"{service}/{method}", data, deadline_s=limit_s)
                 response = self._decode(response_type, payload)
                 await self.refresh_addresses()
@@ -213,12 +233,18 @@ class Caller:
             limit_s = await attempts.next()
             address = self.current
             try:
-                channel = self._channels[address]
+                channel = await self._prepare_channel(address, attempts)
                 stream = await channel.open(f"{service}/{method}", deadline_s=limit_s)
                 await stream.send(data)
                 return stream
             except CallError as error:
                 attempts.record_failure(address, error)
+
+    async def _prepare_channel(self, address: str, attempts: _Attempts) -> Channel:
+        channel = self._channels[address]
+        if ssh.is_address(address):
+            await attempts.log_in(address, cast(LoginChannel, channel))
+        return channel
 
     def use_next_manager(self) -> None:
         """Send the next attempt to another manager."""
@@ -230,7 +256,7 @@ class Caller:
         if self._refreshed_at is None:
             # Set lazily, because a client can be created before the event loop and its clock exist.
             self._refreshed_at = now
-        if now - self._refreshed_at < REFRESH_PERIOD_S:
+        if self.uses_ssh or now - self._refreshed_at < REFRESH_PERIOD_S:
             return
         self._refreshed_at = now
         request = codec.encode(GetClusterRequest(allow_stale=True))
@@ -285,6 +311,7 @@ class _Attempts:
         self._last_error: CallError | None = None
         self._errors_by_address: dict[str, CallError] = {}
         self._may_be_applied = False
+        self._failed_logins: set[str] = set()
 
     async def next(self) -> float:
         """Wait until the next attempt is due, and return its timeout in seconds.
@@ -304,6 +331,19 @@ class _Attempts:
             raise self._timeout_error()
         return min(remaining_s, self._limit_s)
 
+    async def log_in(self, address: str, channel: LoginChannel) -> None:
+        """Log in with the deadline suspended, unless the login has failed before in this call."""
+        started_at = self._caller.clock.now()
+        is_suspended = address not in self._failed_logins
+        try:
+            await channel.log_in()
+        except CallError:
+            self._failed_logins.add(address)
+            raise
+        finally:
+            if is_suspended:
+                self._deadline += self._caller.clock.now() - started_at
+
     def record_failure(self, address: str, error: CallError) -> None:
         """Record a retryable failure. Any other failure is raised as ClientError."""
         if error.code not in _NOT_APPLIED and error.code not in _MAYBE_APPLIED:
@@ -316,8 +356,34 @@ class _Attempts:
         if self._is_identity_missing():
             raise PermissionDenied(error.message)
         self._may_be_applied |= error.code in _MAYBE_APPLIED
-        if error.code is not Code.RESOURCE_EXHAUSTED:
+        if LOGIN_FAILED in error.details:
+            self._caller.login_errors[address] = error.message
+            self._raise_if_locked_out()
+        # Concurrent calls share one login, and must not each skip a manager when it fails.
+        is_skipped = self._caller.uses_ssh and address != self._caller.current
+        if error.code is not Code.RESOURCE_EXHAUSTED and not is_skipped:
             self._caller.use_next_manager()
+
+    def _raise_if_locked_out(self) -> None:
+        errors = self._errors_by_address.values()
+        if len(errors) == len(set(self._caller.addresses)) and all(
+            LOGIN_FAILED in error.details for error in errors
+        ):
+            raise self._timeout_error()
+
+    def _ssh_error(self) -> ClientError:
+        """Report every server, because each may have its own cause, and some may be workers."""
+        errors = self._errors_by_address
+        answered = [at for at, error in errors.items() if error.details.get(FAILED_ADDRESS) != at]
+        message = "; ".join(
+            f"{at} is reachable, but {error.message}" if at in answered else error.message
+            for at, error in errors.items()
+        )
+        if not answered:
+            return Unavailable(f"cannot reach a manager: {message}")
+        unreachable = ",".join(_unreachable(self._caller.addresses, errors))
+        details = {"answered": answered[0], "unreachable": unreachable}
+        return Unavailable(message, errors[answered[0]].details | details)
 
     def _is_identity_missing(self) -> bool:
         """Return whether every manager requires a client certificate, so retrying cannot help.
@@ -341,6 +407,8 @@ class _Attempts:
                 "it may or may not have been applied"
             )
             return OutcomeUnknown(f"{message} ({detail})" if detail else message)
+        if self._caller.uses_ssh and self._last_error:
+            return self._ssh_error()
         details = dict(self._last_error.details) if self._last_error else {}
         if answered:
             unreachable = ",".join(_unreachable(managers, self._errors_by_address))

@@ -72,6 +72,7 @@ def connect(
     *,
     identity: str = "",
     deadline_s: float = DEADLINE_S,
+    ssh_login: bool = True,
     env: ClientEnv | None = None,
 ) -> Cluster:
     """Create a client for a cluster.
@@ -81,16 +82,19 @@ def connect(
     Args:
         addresses: Control API addresses ("host:port") of the managers. One is enough, but listing
             all of them allows failover. Defaults to the cluster that the `skep` command would use.
+            An address of the form "ssh://[USER@]HOST[:PORT]" is reached with the system's ssh,
+            which may prompt on the terminal. Logging in does not count against deadlines.
         identity: Directory with the client's key and certificates. Defaults to the identity of the
             discovered cluster, or to `SKEP_IDENTITY`.
         deadline_s: Default deadline for each call, including retries.
+        ssh_login: Log in to SSH servers as needed. Otherwise, use only tunnels that are open.
         env: Replaces gRPC and the real clock, for example in tests. Any `Env` can be used.
 
     Returns:
         The client. Use it as an async context manager, or call `close` when done.
 
     Raises:
-        ValueError: `addresses` is empty.
+        ValueError: `addresses` is empty, or contains an invalid ssh:// address.
         Unavailable: `addresses` was omitted and no cluster was found.
         Rejected: The identity directory does not contain an identity.
         RuntimeError: This process was forked after its parent connected to a cluster.
@@ -107,7 +111,7 @@ def connect(
     if env is None:
         from skep.client.adapters.grpc import client_env
 
-        env = client_env(identity)
+        env = client_env(identity, log_in=ssh_login)
     return Cluster(Caller(addresses, env, deadline_s))
 
 
@@ -735,6 +739,11 @@ async def tail_task_logs(
     except ClientError as error:
         problems.append(str(error))
     return lines, "; ".join(problems)
+
+
+def get_caller(cluster: Cluster) -> Caller:
+    """Return the object that holds the state of a client's connections."""
+    return cluster._caller
 
 
 def on_first_write(cluster: Cluster, callback: Callable[[], Awaitable[None]]) -> None:

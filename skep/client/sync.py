@@ -649,6 +649,7 @@ def connect(
     *,
     identity: str = "",
     deadline_s: float = DEADLINE_S,
+    ssh_login: bool = True,
     env: ClientEnv | None = None,
 ) -> Cluster:
     """Create a blocking client for a cluster.
@@ -661,6 +662,7 @@ def connect(
         identity: Directory with the client's key and certificates. Defaults to the identity of the
             discovered cluster, or to `SKEP_IDENTITY`.
         deadline_s: Default deadline for each call, including retries.
+        ssh_login: Log in to SSH servers as needed. Otherwise, use only tunnels that are open.
         env: Replaces gRPC and the real clock, for example in tests. Any `Env` can be used.
 
     Returns:
@@ -676,5 +678,7 @@ def connect(
         with connect(["10.0.0.1:7410", "10.0.0.2:7410"]) as cluster:
             print(cluster.nodes.list())
     """
-    inner = cluster.connect(addresses, identity=identity, deadline_s=deadline_s, env=env)
+    inner = cluster.connect(
+        addresses, identity=identity, deadline_s=deadline_s, ssh_login=ssh_login, env=env
+    )
     return Cluster(inner, LoopThread(inner.close))

@@ -49,7 +49,7 @@ def update(edit: Callable[[contexts.Config], contexts.Config]) -> None:
     directory_fd = os.open(target.parent, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(directory_fd, fcntl.LOCK_EX)
-        replace_file(target, json_file(edit(load())))
+        replace_file(target, json_file(contexts.set_format(edit(load()))))
         os.fsync(directory_fd)
     finally:
         os.close(directory_fd)

@@ -10,10 +10,13 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
+from skep import ssh
 from skep.errors import ErrorKind, OperationError
 from skep.patterns import Pattern
 
-FORMAT = 1
+FORMAT = 2
+# Format 2 adds ssh:// addresses. A file without them stays readable by 0.4.0.
+FORMAT_WITHOUT_SSH = 1
 # The name of the default local cluster, which needs no context.
 LOCAL = "default"
 
@@ -24,17 +27,25 @@ class Context(msgspec.Struct, frozen=True, kw_only=True):
     """A named connection to a cluster."""
 
     managers: tuple[str, ...]
-    """Manager addresses, as "host:port"."""
+    """Manager addresses, as "host:port" or "ssh://...", in the order in which they are tried.
+
+    With SSH, workers are listed too, so that the context follows promotions made by anyone.
+    """
     identity: str = ""
     """Directory of the identity to authenticate with."""
     cluster: str = ""
     """Name of a local cluster. If set, the addresses and identity come from its files."""
 
+    @property
+    def uses_ssh(self) -> bool:
+        """Whether any manager is reached over SSH."""
+        return any(map(ssh.is_address, self.managers))
+
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of the contexts file."""
 
-    format: int = FORMAT
+    format: int = FORMAT_WITHOUT_SSH
     current: str | None = None
     """Name of the current context, or None for the default local cluster."""
     contexts: dict[str, Context] = {}
@@ -188,6 +199,47 @@ def update_managers(config: Config, name: str, managers: tuple[str, ...]) -> Con
     return msgspec.structs.replace(config, contexts={**config.contexts, name: updated})
 
 
+def add_server(config: Config, name: str, address: str) -> Config:
+    """Add an ssh:// address to a context that uses SSH, replacing any other login to the server."""
+    context = config.contexts.get(name)
+    if context is None or not context.uses_ssh:
+        return config
+
+    def identify(address: str) -> object:
+        if not ssh.is_address(address):
+            return address
+        destination, control_address = ssh.parse_address(address)
+        return destination.host, destination.port, control_address
+
+    servers = {identify(server): server for server in (*context.managers, address)}
+    return update_managers(config, name, tuple(servers.values()))
+
+
+def remove_servers(config: Config, name: str, hosts: Collection[str]) -> Config:
+    """Remove the ssh:// addresses that lead to `hosts` from a context, unless none would remain."""
+
+    def is_removed(address: str) -> bool:
+        destination, control_address = ssh.parse_address(address)
+        return destination.host in hosts or control_address.rpartition(":")[0].strip("[]") in hosts
+
+    managers = config.contexts[name].managers if name in config.contexts else ()
+    remaining = (at for at in managers if not (ssh.is_address(at) and is_removed(at)))
+    return update_managers(config, name, tuple(remaining))
+
+
+def prefer_manager(config: Config, name: str, address: str) -> Config:
+    """Move one of a context's addresses to the front, and those that preceded it to the end."""
+    managers = config.contexts[name].managers if name in config.contexts else ()
+    index = managers.index(address) if address in managers else 0
+    return update_managers(config, name, managers[index:] + managers[:index])
+
+
+def set_format(config: Config) -> Config:
+    """Set the oldest format that can represent the contexts."""
+    uses_ssh = any(context.uses_ssh for context in config.contexts.values())
+    return msgspec.structs.replace(config, format=FORMAT if uses_ssh else FORMAT_WITHOUT_SSH)
+
+
 def use(config: Config, name: str) -> Config:
     """Set the current context. Raise OperationError if it does not exist."""
     if name != LOCAL:
@@ -225,6 +277,12 @@ def parse_addresses(text: str) -> tuple[str, ...]:
     """Parse a list of the form "HOST:PORT,...". Raise OperationError if it is invalid or empty."""
     parsed = tuple(part.strip() for part in text.split(",") if part.strip())
     for address in parsed:
+        if ssh.is_address(address):
+            try:
+                ssh.parse_address(address)
+            except ValueError as error:
+                raise OperationError(str(error), ErrorKind.INVALID) from None
+            continue
         host, _, port = address.rpartition(":")
         if not host or not (port.isascii() and port.isdigit()):
             raise OperationError(

@@ -52,7 +52,10 @@ class Pipelined:
         The stream is opened over `link` if possible. A busy manager needs two event loop iterations
         to read one frame from gRPC, but only one to read all pending data from a plain connection.
         """
-        channel = self._transport.channel(address)
+        return self.wrap(self._transport.channel(address), address, link)
+
+    def wrap(self, channel: Channel, address: str, link: Link = lambda: None) -> Channel:
+        """Pipeline the calls on an existing channel to `address`."""
         return _PipelinedChannel(channel, address, self._clock, self._tasks, link)
 
 

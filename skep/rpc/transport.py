@@ -72,12 +72,23 @@ class GrpcTransport:
 
     def channel(self, address: str) -> Channel:
         """Return a new channel to `address`."""
-        return _GrpcChannel(address, None if address.startswith("unix:") else self._credentials)
+        credentials = None if address.startswith("unix:") else self._credentials
+        return _GrpcChannel(address, address, credentials)
+
+    def channel_via(self, address: str, target: str) -> Channel:
+        """Return a new channel to `address` through `target`, the local end of a tunnel.
+
+        It uses TLS even if `target` is a Unix socket.
+        """
+        return _GrpcChannel(address, target, self._credentials)
 
 
 class _GrpcChannel:
-    def __init__(self, address: str, credentials: Credentials | FixedCredentials | None) -> None:
+    def __init__(
+        self, address: str, target: str, credentials: Credentials | FixedCredentials | None
+    ) -> None:
         self._address = address
+        self._target = target
         self._credentials = credentials
         self._version = 0
         self._channel: grpc.aio.Channel | None = None
@@ -120,7 +131,7 @@ class _GrpcChannel:
     def _get_channel(self) -> grpc.aio.Channel:
         if self._credentials is None:
             if self._channel is None:
-                self._channel = grpc.aio.insecure_channel(self._address, options=_CHANNEL_OPTIONS)
+                self._channel = grpc.aio.insecure_channel(self._target, options=_CHANNEL_OPTIONS)
                 _avoid_call_cycles(self._channel)
             return self._channel
         if self._channel is None or self._version != self._credentials.version:
@@ -130,7 +141,7 @@ class _GrpcChannel:
             key, chain, roots = self._credentials.tls_material
             host = manager_host(self._credentials.identity.cluster_id)
             self._channel = grpc.aio.secure_channel(
-                self._address,
+                self._target,
                 grpc.ssl_channel_credentials(roots, key, chain),
                 options=(*_CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", host)),
             )

@@ -92,11 +92,12 @@ def _call(address: str, connection: dict[str, Any], body: bytes, limit_ms: int) 
     lines: list[bytes] = []
     received: list[bytes] = []
     curl = pycurl.Curl()
-    port = address.rpartition(":")[2]
+    is_tunnel = address.startswith("/")
+    port = "443" if is_tunnel else address.rpartition(":")[2]
     for option, value in (
         # The certificate is issued for this name, regardless of the address.
         (pycurl.URL, f"https://{connection['host']}:{port}{URL}"),
-        (pycurl.CONNECT_TO, [f"::{address}"]),
+        (pycurl.UNIX_SOCKET_PATH, address) if is_tunnel else (pycurl.CONNECT_TO, [f"::{address}"]),
         (pycurl.PROXY, ""),
         (pycurl.HTTP_VERSION, pycurl.CURL_HTTP_VERSION_2TLS),
         (pycurl.CAINFO, os.path.join(connection["identity"], "ca.pem")),
@@ -134,6 +135,7 @@ def cache_connection(options: ClusterOptions, access: Access) -> None:
     """
     from pathlib import Path
 
+    from skep import ssh
     from skep.cli.context import expiry
     from skep.discovery import context_store, layout
     from skep.discovery.local import home
@@ -160,13 +162,18 @@ def cache_connection(options: ClusterOptions, access: Access) -> None:
         *(machine.config_file(unit) for unit in (layout.MANAGER, layout.AGENT)),
         *(Path(directory) / name for name in ("identity.json", "cert.pem", "ca.pem")),
     )
+    # A tunnel is cached as its socket. If that is closed, the full client logs in.
+    managers = [
+        ssh.find_forwarded_socket(ssh.parse_address(at)) if ssh.is_address(at) else at
+        for at in access.managers
+    ]
     connection = {
-        "managers": access.managers,
+        "managers": [address for address in managers if address],
         "identity": directory,
         "host": manager_host(note.identity.cluster_id),
         "until_ns": note.expires_at_ns - expiry.WARNING_NS,
         "stamps": connection_cache.stamps([str(path) for path in paths]),
     }
     entry = connection_cache.cache_key(options)
-    if connection_cache.read(FILE).get(entry) != {**connection, "managers": [*access.managers]}:
+    if connection_cache.read(FILE).get(entry) != connection:
         connection_cache.write(FILE, entry, connection)

@@ -7,14 +7,16 @@ import functools
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from skep import client
+from skep import client, ssh
 from skep.cli.cluster import fastpath, short_names
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions, ServiceRefOptions, StaleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.client.cluster import on_first_write
+from skep.client.cluster import get_caller, on_first_write
+from skep.discovery import context_store
+from skep.discovery.contexts import Target
 from skep.discovery.resolve import Access, resolve_access
 from skep.domain.base import NodeId
 
@@ -52,9 +54,14 @@ def run(options: ClusterOptions, script: Script) -> None:
                 on_first_write(
                     cluster, lambda: _print_name(cluster, target.context or addresses[0])
                 )
-            if isinstance(options, ServiceRefOptions):
-                await short_names.resolve_options(cluster, options)
-            await script(cluster)
+            try:
+                if isinstance(options, ServiceRefOptions):
+                    await short_names.resolve_options(cluster, options)
+                await script(cluster)
+            finally:
+                record_failover(target, cluster)
+            for message in get_caller(cluster).login_errors.values():
+                note(f"skep: warning: {message}")
 
     try:
         asyncio.run(run_script())
@@ -73,11 +80,26 @@ def run(options: ClusterOptions, script: Script) -> None:
             raise Failure(message, Exit.UNREACHABLE) from None
         hint = "use --stale to read possibly outdated data"
         raise Failure(f"{error}; {hint}", Exit.UNREACHABLE) from None
-    fastpath.cache_connection(options, Access(addresses, identity))
+    fastpath.cache_connection(options, Access(_reload_addresses(target, addresses), identity))
     if user is not None:
         expiry.warn(user)
     if stale:
         note("skep: note: this data comes from a single manager and may be outdated")
+
+
+def record_failover(target: Target, cluster: Cluster) -> None:
+    """If the client has failed over to another SSH server, make the context start with it."""
+    caller = get_caller(cluster)
+    if caller.uses_ssh and caller.current != caller.addresses[0]:
+        contextfile.prefer_manager(target, caller.current)
+
+
+def _reload_addresses(target: Target, addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses of a context that uses SSH, which a command may have changed."""
+    if not (target.context and any(map(ssh.is_address, addresses))):
+        return addresses
+    context = context_store.load().contexts.get(target.context)
+    return addresses if context is None else context.managers
 
 
 async def _print_name(cluster: Cluster, selector: str) -> None:

@@ -175,8 +175,9 @@ def _query_names(options: NameQueryOptions, kind: str, parent: str) -> list[str]
         return []  # The cluster no longer exists.
 
     async def query() -> list[str]:
+        # An SSH login could prompt in the middle of the command line.
         connection = client.connect(
-            where.managers, identity=where.identity, deadline_s=UNCACHED_TIMEOUT_S
+            where.managers, identity=where.identity, deadline_s=UNCACHED_TIMEOUT_S, ssh_login=False
         )
         async with connection as cluster:
             return await names(cluster, kind, parent)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from skep import ssh
 from skep.cli.cluster import session
 from skep.cli.context import contextfile, expiry, userfile
 from skep.cli.errors import Exit, Failure
@@ -85,11 +86,14 @@ def import_context(options: ContextImportOptions) -> None:
     name = options.name or source.name.removesuffix(credentials_file.SUFFIX)
     directory = context_store.identity_dir(name)
     is_known = _identity_in(directory) == user.identity
+    addresses = contexts.parse_addresses(options.managers_address or ",".join(user.managers))
 
     def edit(config: contexts.Config) -> contexts.Config:
-        changed = contexts.import_context(
-            config, name, user.managers, str(directory), is_known=is_known
-        )
+        previous, managers = config.contexts.get(name), addresses
+        if previous is not None and previous.uses_ssh and not options.managers_address:
+            # New credentials do not change how this machine reaches the servers.
+            managers = previous.managers
+        changed = contexts.import_context(config, name, managers, str(directory), is_known=is_known)
         # The identity must exist before the context that refers to it.
         userfile.install_identity(directory, user)
         return changed
@@ -117,8 +121,22 @@ def export_context(options: ContextExportOptions) -> None:
         )
     path = Path(options.file or f"{options.name}{credentials_file.SUFFIX}")
     userfile.check_can_create(path)
-    userfile.write(path, userfile.from_directory(context.managers, Path(context.identity)))
+    managers = tuple(map(_remove_login, context.managers))
+    userfile.write(path, userfile.from_directory(managers, Path(context.identity)))
     print(path)
+    if context.uses_ssh:
+        output.note(
+            "skep: note: the file names no SSH user or key; on the other machine, set them in "
+            "~/.ssh/config, or import the file with --managers-address ssh://USER@HOST"
+        )
+
+
+def _remove_login(address: str) -> str:
+    """Return an address without the SSH user and key, which are specific to this machine."""
+    if not ssh.is_address(address):
+        return address
+    destination, control_address = ssh.parse_address(address)
+    return ssh.format_address(destination._replace(user=None, key=None), control_address)
 
 
 def _identity_in(directory: Path) -> Identity | None:
@@ -165,6 +183,12 @@ def _print_docker_host(options: ContextShowOptions) -> None:
             raise Failure(f"cannot connect to a manager at {sockets[0]}", Exit.UNREACHABLE)
         print(f"unix://{path}")
         return
+    if any(map(ssh.is_address, target.managers or ())):
+        raise Failure(
+            f"Docker clients cannot use an ssh:// address; open TCP port {DOCKER_PORT} on a "
+            "manager to this machine, and use a context with direct addresses",
+            Exit.REFUSED,
+        )
     hosts = [(parse_address(address)[0], DOCKER_PORT) for address in target.managers or ()]
     host = next(filter(_is_listening, hosts), None)
     if host is None:

@@ -22,6 +22,7 @@ from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
 from skep.client.budgets import budget_waits
+from skep.client.cluster import get_caller
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.domain.base import SECOND_NS
@@ -288,11 +289,15 @@ def rm(options: NodeRemoveOptions) -> None:
     from skep.cli.cluster import storage_notes
 
     ids = set[str]()
+    target = contextfile.target(options)
 
     async def script(cluster: Cluster) -> None:
+        nodes = await cluster.nodes.list() if get_caller(cluster).uses_ssh else ()
         for ref in options.refs:
             removed = await cluster.nodes.remove(ref, force=options.force)
             ids.add(removed.id)
+            if hosts := {node.description.address for node in nodes if node.id == removed.id}:
+                contextfile.remove_servers(target, hosts)
             print(removed.name or removed.id)
             if options.force:
                 await storage_notes.print_losses(cluster, removed.name)
@@ -300,7 +305,6 @@ def rm(options: NodeRemoveOptions) -> None:
     try:
         session.run(options, script)
     finally:
-        target = contextfile.target(options)
         if ids and target.managers is None:
             _stop_local_workers(Home(target.cluster), ids)
 

@@ -20,13 +20,14 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import NamedTuple
 
-from skep import client
+from skep import client, ssh
 from skep.cli.cluster import session
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.events import UIOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
+from skep.discovery.contexts import Target
 from skep.domain.address import (
     PUBLIC_LISTENERS_HINT,
     WEB_UI_PORT,
@@ -152,7 +153,7 @@ def ui(options: UIOptions) -> None:
             threading.Thread(
                 target=webbrowser.open, args=(address + links.browser,), daemon=True
             ).start()
-        asyncio.run(_serve(identity, info, sock, links))
+        asyncio.run(_serve(target, identity, info, sock, links))
 
 
 def _tokens_match(actual: str, expected: str) -> bool:
@@ -197,7 +198,9 @@ def _user(identity: str) -> User:
     return User(name=subject.name, role=UserRole(subject.role.value))
 
 
-async def _serve(identity: str, info: _ClusterInfo, sock: socket.socket, links: _Links) -> None:
+async def _serve(
+    target: Target, identity: str, info: _ClusterInfo, sock: socket.socket, links: _Links
+) -> None:
     # Import lazily, because the module records the ID of the importing process and commands may run
     # in a forked child.
     from skep.client.adapters.grpc import client_env
@@ -218,6 +221,7 @@ async def _serve(identity: str, info: _ClusterInfo, sock: socket.socket, links: 
         server = module.Server(env, lambda _: contextlib.nullcontext(follower), authenticator)
         await server.start(sock, frozenset(f"http://{host}:{port}" for host in (HOST, "localhost")))
         await stop.wait()
+        session.record_failover(target, cluster)
         await server.close()
         await follower.close()
 
@@ -235,7 +239,8 @@ async def print_link(cluster: Cluster, managers: tuple[str, ...], identity: str)
     addresses = sorted(
         (*managers, *(row.control_address for row in rows)), key=leaders.__contains__
     )
-    hosts = dict.fromkeys(parse_address(address)[0] for address in addresses)
+    # A browser cannot use an SSH tunnel.
+    hosts = dict.fromkeys(parse_address(at)[0] for at in addresses if not ssh.is_address(at))
     for host in hosts:
         fingerprint = await _fetch_fingerprint(host, identity)
         if fingerprint is not None:

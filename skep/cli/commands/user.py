@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import sys
 import time
 from collections.abc import Iterable
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from skep import ssh
 from skep.cli.cluster import session
 from skep.cli.context import expiry, userfile
 from skep.cli.errors import Exit, Failure
@@ -27,6 +29,7 @@ from skep.cli.terminal import output
 from skep.cli.views import table
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.client.cluster import get_caller
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.rows.users import AuditEntry, Quota, User, UserRole
@@ -52,7 +55,7 @@ def create(options: UserCreateOptions) -> None:
             stacks=tuple(options.stacks),
             images=tuple(options.images),
         )
-        _write((await cluster.info()).managers, path, response.to_issued_identity(), key)
+        await _write(cluster, path, response.to_issued_identity(), key)
 
     session.run(options, script)
 
@@ -72,7 +75,7 @@ def rotate(options: UserRotateOptions) -> None:
         response = await cluster.users.rotate(options.name, certificates.public_key(key))
         if is_same_user:
             path.unlink()
-        _write((await cluster.info()).managers, path, response.to_issued_identity(), key)
+        await _write(cluster, path, response.to_issued_identity(), key)
         for line in response.notes:
             output.note(line)
 
@@ -177,13 +180,23 @@ async def _is_file_for_user(cluster: Cluster, path: Path, name: str) -> bool:
     return identity.name == name and identity.cluster_id == (await cluster.info()).cluster.id
 
 
-def _write(managers: tuple[str, ...], path: Path, issued: IssuedIdentity, key: bytes) -> None:
+async def _write(cluster: Cluster, path: Path, issued: IssuedIdentity, key: bytes) -> None:
+    # The file gets the direct addresses, because an SSH login belongs to the current user.
+    managers = (await cluster.info()).managers
     userfile.write(path, credentials_file.from_issued(managers, issued, key))
     print(path)
     output.note(
         f"this file contains the credentials of {issued.identity.name}; transfer it securely, "
         f"then run on the target machine: skep context import {path.name}"
     )
+    if get_caller(cluster).uses_ssh:
+        destination, control_address = ssh.parse_address(
+            next(filter(ssh.is_address, get_caller(cluster).addresses))
+        )
+        address = ssh.format_address(destination._replace(user="USER", key=None), control_address)
+        output.note(
+            f"to connect over SSH, as you do, add: --managers-address {shlex.quote(address)}"
+        )
 
 
 def _day(at_s: float) -> str:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import contextlib
+import shlex
+from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING
 
+from skep import ssh
 from skep.cli.options import ClusterOptions
 from skep.cli.terminal.output import note
 from skep.discovery import contexts
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def try_update(edit: Callable[[contexts.Config], contexts.Config]) -> contexts.Config:
-    """Update the context file after a local cluster was started or removed.
+    """Update the context file after a change to a cluster.
 
     Returns the previous configuration. A corrupt or read-only file only causes a warning.
     """
@@ -50,6 +53,29 @@ def update_managers(
     update(lambda config: contexts.update_managers(config, name, managers))
 
 
+def add_server(context_name: str, destination: ssh.Destination, control_address: str) -> None:
+    """Record how this machine reaches a node, so that the context uses it while it is a manager.
+
+    `control_address` is where the node's manager listens, or would listen, as seen from that node.
+    Contexts that do not use SSH are left unchanged.
+    """
+    address = ssh.format_address(destination, control_address)
+    try_update(lambda config: contexts.add_server(config, context_name, address))
+
+
+def remove_servers(target: contexts.Target, hosts: Collection[str]) -> None:
+    """Remove the ssh:// addresses of removed nodes, given their IP addresses."""
+    if name := target.context:
+        try_update(lambda config: contexts.remove_servers(config, name, hosts))
+
+
+def prefer_manager(target: contexts.Target, address: str) -> None:
+    """Make later commands try `address` first, so that they do not wait for a lost server."""
+    if name := target.context:
+        with contextlib.suppress(OperationError, OSError):
+            update(lambda config: contexts.prefer_manager(config, name, address))
+
+
 def target(options: ClusterOptions) -> contexts.Target:
     """Return the cluster selected by the options and environment. Raises OperationError."""
     return select_target(options.managers_address, options.context, options.cluster)
@@ -58,7 +84,7 @@ def target(options: ClusterOptions) -> contexts.Target:
 def cluster_flags(options: ClusterOptions) -> str:
     """Return the flags to add to a suggested command so that it targets the same cluster."""
     if options.managers_address:
-        return f" --managers-address {options.managers_address}"
+        return f" --managers-address {shlex.quote(options.managers_address)}"
     if options.context:
         return f" --context {options.context}"
     return f" --cluster {options.cluster}" if options.cluster else ""

@@ -165,6 +165,7 @@ class ContextImportOptions(Options):
 
     file: str
     name: str | None
+    managers_address: str | None
 
 
 class ContextExportOptions(Options):
@@ -207,6 +208,8 @@ def context(context: Subparsers) -> None:
     )
     import_parser.argument("file", "FILE", "credentials file from 'skep user create'")
     import_parser.argument("name", "NAME", "context name (default: the file name)", nargs="?")
+    text = "addresses to use instead of the file's, such as ssh://USER@HOST"
+    import_parser.value("--managers-address", "HOST:PORT,...", text)
     text = "export a context to a file that another machine can import"
     export_parser = command(context, "export", "context.export_context", ContextExportOptions, text)
     export_parser.argument("name", "CONTEXT")

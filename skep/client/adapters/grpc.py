@@ -6,11 +6,23 @@ import os
 import random
 from pathlib import Path
 
+from skep import ssh
 from skep.domain.base import Record
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.pipeline import Pipelined
 from skep.rpc.transport import GrpcTransport
-from skep.runtime.env import Clock, Ids, LoopClock, LoopSpawn, RandomIds, Spawn, Transport
+from skep.runtime.env import (
+    Channel,
+    Clock,
+    Ids,
+    Listener,
+    LoopClock,
+    LoopSpawn,
+    RandomIds,
+    Service,
+    Spawn,
+    Transport,
+)
 
 # The first connection imports this module, and gRPC along with it.
 _PROCESS = os.getpid()
@@ -25,12 +37,37 @@ class RealClientEnv(Record, frozen=True):
     transport: Transport
 
 
-def client_env(identity: str) -> RealClientEnv:
+class _ClientTransport:
+    """Pipelined gRPC, directly or over SSH."""
+
+    def __init__(self, grpc: GrpcTransport, clock: Clock, tasks: Spawn, *, log_in: bool) -> None:
+        self._grpc = grpc
+        self._pipelined = Pipelined(grpc, clock, tasks)
+        self._clock = clock
+        self._tasks = tasks
+        self._log_in = log_in
+
+    async def listen(self, address: str, service: Service) -> Listener:
+        return await self._pipelined.listen(address, service)
+
+    def channel(self, address: str) -> Channel:
+        if not ssh.is_address(address):
+            return self._pipelined.channel(address)
+        from skep.client.adapters.tunnel import TunnelChannel
+
+        def open_channel(target: str) -> Channel:
+            return self._pipelined.wrap(self._grpc.channel_via(address, target), address)
+
+        return TunnelChannel(address, open_channel, self._clock, self._tasks, log_in=self._log_in)
+
+
+def client_env(identity: str, *, log_in: bool = True) -> RealClientEnv:
     """Create an environment that uses gRPC, the event loop's clock, and random IDs.
 
     Args:
         identity: Directory with the client's key and certificates. Defaults to $SKEP_IDENTITY if
             empty.
+        log_in: Open SSH connections, which may prompt. Otherwise, use only open tunnels.
 
     Raises:
         Rejected: The directory does not contain an identity.
@@ -45,4 +82,6 @@ def client_env(identity: str) -> RealClientEnv:
     directory = identity or os.environ.get("SKEP_IDENTITY", "")
     transport = GrpcTransport((), Credentials(Path(directory)) if directory else None)
     clock, tasks, ids = LoopClock(), LoopSpawn(), RandomIds(random.SystemRandom())
-    return RealClientEnv(clock, ids, tasks, Pipelined(transport, clock, tasks))
+    return RealClientEnv(
+        clock, ids, tasks, _ClientTransport(transport, clock, tasks, log_in=log_in)
+    )

@@ -108,8 +108,8 @@ def test_config_file_round_trip() -> None:
         (b'{"contexts": {}}', "missing required field `format`"),
         (b'{"format": 1, "contexts": {"a": {"managers": 3}}}', "$.contexts[...].managers"),
         (
-            b'{"format": 2, "unheard": "of"}',
-            "written by a newer version of skep (format 2; this version supports 1)",
+            b'{"format": 3, "unheard": "of"}',
+            "written by a newer version of skep (format 3; this version supports 2)",
         ),
         (b'{"format": 1, "current": "a"}', "current context 'a' not found"),
     ],

@@ -51,7 +51,7 @@ def test_code_block_can_be_pasted_into_repl(line: int, code: str) -> None:
 def managers(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.agents.script("guide", Run(output=["this is one"]))
     cluster.agents.script("guide", Exit(1), command="echo no database; exit 1")
-    monkeypatch.setattr(adapter, "client_env", lambda identity: cluster.env)
+    monkeypatch.setattr(adapter, "client_env", lambda identity, **options: cluster.env)
 
 
 # ------------------------------------------------------------------------------------ python
