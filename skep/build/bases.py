@@ -70,7 +70,7 @@ def with_bases(build: ImageBuild, images: Mapping[str, str], directory: Path) ->
         options["dockerfile_inline"] = text
     elif original is not None:
         copy = directory / f"{build.key}.{original.name}"
-        copy.write_text(text, errors="surrogateescape")
+        copy.write_bytes(text.encode(errors="surrogateescape"))
         for suffix in (".dockerignore", ".containerignore"):
             if (ignore := Path(f"{original}{suffix}")).is_file():
                 Path(f"{copy}{suffix}").write_bytes(ignore.read_bytes())

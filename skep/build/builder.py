@@ -233,7 +233,7 @@ def _build_args(
     context = str(options["context"])
     if "dockerfile_inline" in options:
         file = directory / f"{build.key}.Dockerfile"
-        file.write_text(str(options["dockerfile_inline"]))
+        file.write_bytes(str(options["dockerfile_inline"]).encode())
         args += ["--file", str(file)]
     elif "dockerfile" in options:
         name = str(options["dockerfile"])

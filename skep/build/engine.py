@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, NamedTuple, TypeVar
 
+from skep import portability
 from skep.build.reporting import Reporter
 from skep.errors import ErrorKind, OperationError
 from skep.explain.text import printable
@@ -70,7 +71,7 @@ class Engine:
     arch: str = ""
     """Architecture of the engine, such as "amd64"."""
     is_local: bool = True
-    """False for a remote engine, which cannot reach this machine's loopback address."""
+    """False if it cannot reach this machine's loopback address: it is remote, or in a VM."""
 
     async def call(self, *args: str) -> str:
         """Run an engine command and return its output. Raise CommandError if it fails."""
@@ -189,7 +190,8 @@ async def find_engine(reporter: Reporter) -> Engine:
         try:
             args = (PODMAN, "info", "--format", "{{.Host.Arch}}")
             arch = (await _check_output(args, environ)).strip()
-            return Engine(PODMAN, (), environ, arch, is_local=not environ.get("CONTAINER_HOST"))
+            is_local = portability.IS_LINUX and not environ.get("CONTAINER_HOST")
+            return Engine(PODMAN, (), environ, arch, is_local)
         except CommandError as error:
             problems.append(f"podman: {error}")
     reason = "; ".join(problems) or "neither 'docker' nor 'podman' is installed"
@@ -244,6 +246,8 @@ async def _find_compose(environ: Mapping[str, str]) -> tuple[str, ...]:
 
 
 async def _is_local(environ: Mapping[str, str]) -> bool:
+    if not portability.IS_LINUX:
+        return False
     host = environ.get("DOCKER_HOST", "")
     if not host:
         args = (DOCKER, "context", "inspect", "--format", "{{.Endpoints.docker.Host}}")

@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Sequence
 
+from skep import portability
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.parser import command_line
 from skep.cli.terminal import names, output
@@ -75,6 +76,7 @@ def _run(arguments: Sequence[str]) -> int:
 
 def _configure_streams() -> None:
     """Escape characters that the terminal cannot encode, and discard output if stdout is closed."""
+    portability.prepare_process()
     if not sys.stdout:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the process ends
     for stream in (sys.stdout, sys.stderr):

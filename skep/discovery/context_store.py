@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Callable
 from pathlib import Path
 
+from skep import portability
 from skep.discovery import contexts
 from skep.explain.text import json_file
 from skep.identity.adapters.credentials import replace_file
@@ -46,10 +46,6 @@ def update(edit: Callable[[contexts.Config], contexts.Config]) -> None:
     """
     target = path()
     target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    directory_fd = os.open(target.parent, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(directory_fd, fcntl.LOCK_EX)
+    with portability.lock_directory(target.parent):
         replace_file(target, json_file(contexts.set_format(edit(load()))))
-        os.fsync(directory_fd)
-    finally:
-        os.close(directory_fd)
+        portability.sync_directory(target.parent)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
+from skep import portability
 from skep.discovery import context_store, contexts
 from skep.errors import ErrorKind, OperationError
 
@@ -81,7 +82,7 @@ def _target_from_node() -> contexts.Target | None:
     is_manager, is_worker = paths.config_file(MANAGER).exists(), paths.config_file(AGENT).exists()
     if not (is_manager or is_worker):
         return None
-    if paths.is_real and os.geteuid() != 0:
+    if paths.is_real and portability.get_user_id() != 0:
         raise OperationError(
             "only root can use this machine's identity; use sudo, or select a cluster with "
             "--context",

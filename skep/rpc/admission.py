@@ -15,6 +15,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from skep import portability
+
 # A pending TLS handshake takes about 54 KiB with uvloop, and 280 KiB with asyncio's own loop.
 UNAUTHENTICATED_LIMIT = 256
 # Long enough to load the web UI and log in.
@@ -104,6 +106,7 @@ class BoundedServer:
         self._unauthenticated = UnauthenticatedConnections(UNAUTHENTICATED_LIMIT, timeout_s)
         self._handshakes: set[asyncio.Task[None]] = set()
         self._expiry: asyncio.TimerHandle | None = None
+        self._pause: Callable[[], object] = lambda: None
         sock.listen(BACKLOG)
         sock.setblocking(False)
         self._resume()
@@ -116,7 +119,7 @@ class BoundedServer:
     def close(self) -> None:
         """Stop listening, and drop the connections that have not authenticated."""
         if self._sock.fileno() >= 0:
-            self._loop.remove_reader(self._sock)
+            self._pause()
             self._sock.close()
         if self._expiry is not None:
             self._expiry.cancel()
@@ -124,7 +127,7 @@ class BoundedServer:
 
     def _resume(self) -> None:
         if self._sock.fileno() >= 0:
-            self._loop.add_reader(self._sock, self._accept)
+            self._pause = portability.watch_listener(self._sock, self._accept)
 
     def _accept(self) -> None:
         for _ in range(ACCEPTS_PER_ITERATION):
@@ -134,7 +137,7 @@ class BoundedServer:
                 return
             except OSError:
                 # The process is out of file descriptors or memory, and the socket stays readable.
-                self._loop.remove_reader(self._sock)
+                self._pause()
                 self._loop.call_later(ACCEPT_RETRY_S, self._resume)
                 return
             self._unauthenticated.add(sock, peer[0], self._loop.time())

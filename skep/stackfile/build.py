@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from skep import portability
 from skep.domain.secret_variables import REFERENCE
 from skep.domain.spec.imagename import BUILTIN_REGISTRY, DEFAULT_TAG, parse_image
 from skep.errors import Rejected
@@ -109,7 +110,7 @@ def read_build(cursor: Cursor, service: str, stack: str, secrets: Files) -> Imag
             "use the build's 'secrets'"
         )
     if "context" not in options:
-        options["context"] = resolve_path(cursor, ".")
+        options["context"] = _resolve_directory(cursor, ".")
     if not _PART.fullmatch(stack):
         raise cursor.deploy_error(
             f"cannot build images for stack '{stack[:60]}': the stack name is part of the image "
@@ -204,13 +205,18 @@ def _read_untyped(cursor: Cursor) -> Any:
 def _context(cursor: Cursor) -> str:
     """Read a build context: a local directory, made absolute, or a remote reference."""
     text = cursor.text().strip()
-    return text if is_remote(text) else resolve_path(cursor, text)
+    return text if is_remote(text) else _resolve_directory(cursor, text)
+
+
+def _resolve_directory(cursor: Cursor, text: str) -> str:
+    """Return a path for the builder, which runs on this machine."""
+    return portability.to_native_path(resolve_path(cursor, text))
 
 
 def _contexts(cursor: Cursor) -> dict[str, str]:
     contexts = cursor.variables({})
     return {
-        name: text if is_remote(text) else resolve_path(cursor, text)
+        name: text if is_remote(text) else _resolve_directory(cursor, text)
         for name, text in contexts.items()
         if text is not None
     }

@@ -13,6 +13,7 @@ import re
 from collections import ChainMap
 from collections.abc import Callable, Mapping
 
+from skep import portability
 from skep.domain.base import Record
 from skep.domain.ciphertext import has_ciphertext
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
@@ -154,8 +155,10 @@ class _DotenvParser:
         if self.text[position : position + 1] not in ("=", ":"):
             blank = _BLANK.match(self.text, position)
             if blank:
-                if start["name"] in self._environ:
-                    self.variables[start["name"]] = self._environ[start["name"]]
+                if (
+                    inherited := portability.find_variable(self._environ, start["name"])
+                ) is not None:
+                    self.variables[start["name"]] = inherited
                 elif start["name"] not in self.variables:
                     name = ENCRYPTED_NAME if self._define else start["name"]
                     self._warn(note_omitted(name, format_location(self._mark(position))))
@@ -218,6 +221,6 @@ def read_raw(text: str, environ: Mapping[str, str]) -> dict[str, str]:
             continue
         if separator:
             variables[name] = value
-        elif name in environ:
-            variables[name] = environ[name]
+        elif (inherited := portability.find_variable(environ, name)) is not None:
+            variables[name] = inherited
     return variables

@@ -11,6 +11,7 @@ import shlex
 from collections.abc import Callable, Iterable, Set
 from typing import NamedTuple, TypeVar
 
+from skep import portability
 from skep.domain.base import Pairs, Record
 from skep.domain.ciphertext import STILL_ENCRYPTED, find_encrypted_text
 from skep.domain.options import values
@@ -268,7 +269,8 @@ def _read_source(section: keys.Section, source: str, cursor: Cursor) -> tuple[Or
     if source == "content":
         return Origin(source, text), text.encode()
     variable = text.strip()
-    value, decryptor = cursor.source.environ.get(variable), cursor.source.decryptor
+    value = portability.find_variable(cursor.source.environ, variable)
+    decryptor = cursor.source.decryptor
     if value is None:
         if not decryptor.has_unknown_names:
             cursor.add_deploy_error(

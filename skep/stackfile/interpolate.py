@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from skep import portability
 from skep.domain.base import Record
 from skep.patterns import Pattern
 
@@ -184,7 +185,7 @@ class _Interpolator:
             )
         name, position = match.group(), match.end()
         operator = next((o for o in _OPERATORS if self.text.startswith(o, position)), "")
-        value = self.environ.get(name)
+        value = portability.find_variable(self.environ, name)
         if operator.startswith(":"):
             value = value or None
         kind = operator[-1:]
@@ -217,7 +218,7 @@ class _Interpolator:
         return word, end + 1
 
     def _value(self, name: str, is_taken: bool, dollar: int) -> str:
-        value = self.environ.get(name)
+        value = portability.find_variable(self.environ, name)
         if value is None and is_taken:
             self.unset.setdefault(name, dollar)
         return value or ""

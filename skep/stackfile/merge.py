@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from skep import portability
 from skep.domain.base import replace
 from skep.domain.options.option import Shape
 from skep.domain.options.ports import parse_short_ports
@@ -316,7 +317,7 @@ def _target(node: Node, key: str) -> str:
         return _text(node, "target") or _text(node, "source")
     if not isinstance(node, Scalar):
         return str(node.mark)
-    parts = node.text.split(":")
+    parts = portability.split_drive(node.text)[1].split(":")
     is_path = key in ("volumes", "devices") and len(parts) > 1 and parts[1].startswith("/")
     return parts[1] if is_path else parts[0]
 

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
+from skep import portability
 from skep.domain.base import Pairs, Record, pairs, replace
 from skep.domain.checks.project import is_project_path
 from skep.domain.options import values
@@ -82,6 +83,8 @@ class ProjectPaths:
         directories = (d for d in (own, self._checkout, main, cursor.directory) if d and main)
         directory = next((d for d in directories if contains(".", _relative(source, d))), "")
         path = _relative(source, main) if directory else ""
+        if portability.split_drive(written)[0] and not is_project_path(path):
+            raise _reject_windows_path(cursor, written)
         if written.startswith("~") or "{{" in source or not is_project_path(path):
             text = (
                 f"{source} is not shipped to the nodes, so it refers to that path on the node that "
@@ -344,7 +347,10 @@ def has_only_named_volumes(cursor: Cursor) -> bool:
 
 def _is_volume(cursor: Cursor) -> bool:
     if isinstance(cursor.node, nodes.Scalar):
-        return re.match(r"[A-Za-z0-9{][^:/]*:/", cursor.node.text) is not None
+        return (
+            re.match(r"[A-Za-z0-9{][^:/]*:/", portability.split_drive(cursor.node.text)[1])
+            is not None
+        )
     if not isinstance(cursor.node, nodes.Mapping):
         return False
     by_key = {key.text: child.node for key, child in cursor.entries()}
@@ -368,22 +374,28 @@ def _mounts(volumes: Volumes, paths: ProjectPaths, cursor: Cursor) -> list[Mount
 def _read_short_syntax(cursor: Cursor, volumes: Volumes) -> tuple[list[Mount], str | None]:
     """Read a mount in the short syntax. Return it and, for a bind mount, its source as written."""
     text = cursor.text().strip()
-    if _WINDOWS.search(text):
-        raise cursor.error(
-            f"'{text[:60]}' is a Windows path, but nodes run Linux; use a path such as /srv/data"
-        )
-    source, target, options = _split(cursor, text)
-    is_bind = source.startswith(("/", "~", "."))
+    drive, rest = portability.split_drive(text)
+    if _WINDOWS.search(rest) or (drive and ":" not in rest):
+        raise _reject_windows_path(cursor, text)
+    source, target, options = _split(cursor, rest)
+    source = drive + source
+    is_bind = bool(drive) or source.startswith(("/", "~", "."))
     settings = _options(cursor, options, is_bind=is_bind)
     if is_bind:
         path = resolve_path(cursor, source)
-        if not source.startswith("."):
+        if source.startswith(("/", "~")):
             cursor.source.created_paths.add(path)
         return [Mount(kind=MountKind.BIND, target=target, source=path, **settings)], source
     anonymous = Mount(kind=MountKind.VOLUME, target=target)
     return [
         replace(volumes.build_mount(cursor, source, target) if source else anonymous, **settings)
     ], None
+
+
+def _reject_windows_path(cursor: Cursor, text: str) -> Exception:
+    return cursor.error(
+        f"'{text[:60]}' is a Windows path, but nodes run Linux; use a path such as /srv/data"
+    )
 
 
 def _split(cursor: Cursor, text: str) -> tuple[str, str, list[str]]:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, TypeVar
 
+from skep import portability
 from skep.domain.base import Pairs, Record, pairs
 from skep.domain.messages.control import LABEL_LIMIT
 from skep.domain.options import values
@@ -355,8 +356,9 @@ class Cursor(Record, frozen=True):
         """
         variables: dict[str, str | None] = {}
         for name, value in self._named_values(allow_hidden):
-            if value is None and name in fallback:
-                value = self.check_text(fallback[name], allow_hidden=allow_hidden)
+            inherited = portability.find_variable(fallback, name)
+            if value is None and inherited is not None:
+                value = self.check_text(inherited, allow_hidden=allow_hidden)
             elif value is None:
                 self.source.warn(note_omitted(name, self.location()))
             variables[name] = value

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from skep import portability
 from skep.domain.base import Record, replace
 from skep.domain.checks.groups import find_count_problems, find_problems
 from skep.domain.checks.service import ports_collide, ports_overlap
@@ -289,7 +290,7 @@ def _merge_files(
     variables: Variables,
 ) -> nodes.Node:
     """Resolve each file's includes and extends, and merge the results."""
-    links = IncludeResolver(source, posixpath.dirname(files[0].file))
+    links = IncludeResolver(source, posixpath.dirname(portability.to_posix_path(files[0].file)))
     resolved = [links.resolve(tree, variables) for tree in trees]
     if WHOLE_FILE in source.incomplete:
         # Whatever the missing files define would be reported as missing too.

@@ -11,7 +11,7 @@ import tarfile
 from datetime import datetime
 from typing import BinaryIO
 
-from skep import __version__
+from skep import __version__, portability
 from skep.client import ClientError
 from skep.client.calls import Caller
 from skep.discovery import layout
@@ -128,7 +128,7 @@ def _describe_machine() -> dict[str, object]:
         "python": platform.python_version(),
         "system": platform.platform(),
         "cpus": os.cpu_count(),
-        "load": os.getloadavg(),
+        "load": portability.read_load(),
         "disks": {p: shutil.disk_usage(p)._asdict() for p in ("/", "/var/lib") if os.path.isdir(p)},
         "installed": [tool for tool in _TOOLS if shutil.which(tool)],
     }

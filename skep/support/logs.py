@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 from collections import deque
 from datetime import UTC, datetime
 from pathlib import Path
 
+from skep import portability
 from skep.errors import OperationError
 
 JOURNAL_TIMEOUT_S = 60.0
@@ -38,7 +38,7 @@ def read_journal(unit: str, tail: int) -> list[str]:
     except subprocess.TimeoutExpired:
         raise OperationError("journalctl timed out") from None
     if result.returncode or not result.stdout:
-        hint = "; run this command as root" if os.geteuid() else ""
+        hint = "; run this command as root" if portability.get_user_id() else ""
         raise OperationError(f"the journal has no readable entries{hint}")
     return [_format_entry(line) for line in result.stdout.splitlines()]
 

@@ -15,7 +15,7 @@ from skep.domain.compose_files import NAMES, OVERRIDES
 
 FILE = "projects.json"
 # Shells change these from one command to the next.
-_VOLATILE = (b"_", b"OLDPWD")
+_VOLATILE = ("_", "OLDPWD")
 
 
 def find_name(options: ProjectOptions) -> str | None:
@@ -51,5 +51,5 @@ def _key() -> str:
     import hashlib
 
     # The name can be interpolated from any variable.
-    variables = sorted(item for item in os.environb.items() if item[0] not in _VOLATILE)
+    variables = sorted(item for item in os.environ.items() if item[0] not in _VOLATILE)
     return hashlib.sha256(repr((os.getcwd(), variables)).encode()).hexdigest()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+from skep import portability
 from skep.cli.cluster import session
 from skep.cli.cluster.project import FULL_NAME, Scope
 from skep.cli.cluster.running_tasks import select_tasks
@@ -45,7 +46,10 @@ def _split(argument: str) -> tuple[str, str]:
     """Return the service or task of an argument, or "" for a local path, and the path."""
     ref, separator, path = argument.partition(":")
     is_local = (
-        not separator or argument.startswith((".", ":")) or "/" in ref.removeprefix(FULL_NAME)
+        not separator
+        or argument.startswith((".", ":"))
+        or "/" in ref.removeprefix(FULL_NAME)
+        or portability.split_drive(argument)[0]
     )
     return ("", argument) if is_local else (ref, path)
 
@@ -62,8 +66,9 @@ async def _download(
     skipped = await cluster.tasks.copy_from(
         task.id, source, destination, follow_link=options.follow_link, keep_owners=options.archive
     )
+    kinds = "a device or a FIFO" if portability.HAS_UNIX_FILES else "a link, a device or a FIFO"
     for path in skipped:
-        warn(f"skipped {path}, which is a device or a FIFO")
+        warn(f"skipped {path}, which is {kinds}")
 
 
 async def _upload(

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-import signal
 import socket
 import struct
 import sys
 from functools import partial
 
-from skep import client
+from skep import client, portability
 from skep.cli.cluster import session
 from skep.cli.cluster.project import Scope
 from skep.cli.cluster.running_tasks import find_running_tasks, is_staying
@@ -33,7 +32,7 @@ REPLACEMENT_LIMIT_S = 10.0
 CONNECTING_LIMIT = 16
 BACKLOG = 1024
 # The value of SO_LINGER with which closing a socket resets the connection.
-_LINGER_RESET = struct.pack("ii", 1, 0)
+_LINGER_RESET = struct.pack(portability.LINGER_FORMAT, 1, 0)
 
 
 def forward(options: ForwardOptions) -> None:
@@ -54,9 +53,8 @@ def forward(options: ForwardOptions) -> None:
         )
         await forwarder.check(ports[0][1])
         stopped = asyncio.Event()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-        with contextlib.ExitStack() as servers:
+        signals = portability.handle_signals(dict.fromkeys(("SIGINT", "SIGTERM"), stopped.set))
+        with signals, contextlib.ExitStack() as servers:
             lines = []
             for local, remote in ports:
                 server = await _listen(forwarder, (host, local), remote)
@@ -67,7 +65,8 @@ def forward(options: ForwardOptions) -> None:
             sys.stdout.write("".join(lines))
             sys.stdout.flush()
             await stopped.wait()
-        await forwarder.close()
+            servers.close()
+            await forwarder.close()
 
     session.run(options, script)
 

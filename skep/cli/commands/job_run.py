@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import graphlib
-import signal
 from collections.abc import Sequence
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 
+from skep import portability
 from skep.cli.cluster import service_wait
 from skep.cli.commands.logs import Printer
 from skep.cli.errors import Exit, Failure
@@ -140,9 +140,9 @@ def get_exit_code(name: str, run: Run) -> int:
 
 async def _finish(cluster: Cluster, started: RunJobResponse, *, show_logs: bool) -> Run:
     """Wait for a run. Ctrl-C and SIGTERM cancel the run, but a closed terminal does not."""
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    task, signals = asyncio.current_task(), ExitStack()
     assert task is not None
-    loop.add_signal_handler(signal.SIGTERM, task.cancel)
+    signals.enter_context(portability.handle_signals({"SIGTERM": task.cancel}))
     reporter = asyncio.create_task(_report_delays(cluster, started))
     try:
         if show_logs:
@@ -154,7 +154,7 @@ async def _finish(cluster: Cluster, started: RunJobResponse, *, show_logs: bool)
         await cluster.jobs.cancel(started.service_id, started.run)
         raise Failure(f"canceled run {started.run} of {started.name}", Exit.INTERRUPTED) from None
     finally:
-        loop.remove_signal_handler(signal.SIGTERM)
+        signals.close()
         reporter.cancel()
         await asyncio.gather(reporter, return_exceptions=True)
 

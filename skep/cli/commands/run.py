@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import re
 import shlex
-import signal
 import stat
 import sys
 
-from skep import client, stackfile
+from skep import client, portability, stackfile
 from skep.cli.cluster import session
 from skep.cli.cluster.project import FULL_NAME, Scope
 from skep.cli.commands import job_run
@@ -27,13 +27,14 @@ from skep.domain.ciphertext import has_ciphertext
 from skep.domain.messages.control import ResolveImage
 from skep.domain.messages.oneoffs import OneOffSpec, OneOffView
 from skep.domain.rows.objects import Service
+from skep.domain.signals import NUMBERS
 from skep.domain.spec.modes import manual_run_error
 from skep.errors import Rejected
 from skep.explain.conditions import describe_status
 from skep.explain.text import printable
 
 SIGNAL_BASE = 128
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_STOP_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP")
 
 
 def run(options: RunOptions) -> None:
@@ -208,10 +209,16 @@ class _AttachedRun:
 
     async def run(self) -> int:
         """Return the exit code for this process."""
-        for stop_signal in _STOP_SIGNALS:
+        handlers = {
+            name: functools.partial(self._signals.put_nowait, NUMBERS[name])
+            for name in _STOP_SIGNALS
             # A signal that is ignored, as under nohup, stays ignored.
-            if signal.getsignal(stop_signal) is not signal.SIG_IGN:
-                self._loop.add_signal_handler(stop_signal, self._signals.put_nowait, stop_signal)
+            if not portability.is_signal_ignored(name)
+        }
+        with portability.handle_signals(handlers):
+            return await self._run_until_signaled()
+
+    async def _run_until_signaled(self) -> int:
         work = asyncio.ensure_future(self._execute())
         try:
             number = await self._wait(work)

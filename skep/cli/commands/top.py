@@ -9,10 +9,10 @@ import signal
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from typing import NamedTuple
 
-from skep import client
+from skep import client, portability
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
@@ -20,6 +20,7 @@ from skep.cli.parser.events import TopOptions
 from skep.cli.project_directory import is_in_project
 from skep.cli.terminal.output import note
 from skep.cli.terminal.screen import Screen
+from skep.cli.terminal.streams import read_stdin
 from skep.cli.views.board import State, Usage, render
 from skep.client import Cluster
 from skep.client.reading import read_all
@@ -121,27 +122,28 @@ async def run_live(
             screen.enter()
             draw()
 
-        def on_input() -> None:
-            keys = screen.keys()
-            if not keys or set(keys) & set(b"qQ\x03\x04"):
-                stop.set()
+        async def wait_for_key() -> None:
+            async for keys in read_stdin():
+                if set(keys) & set(b"qQ\x03\x04"):
+                    return
 
-        handlers: dict[signal.Signals, Callable[[], None]] = {
-            signal.SIGINT: stop.set,
-            signal.SIGTERM: lambda: on_signal(signal.SIGTERM),
-            signal.SIGHUP: lambda: on_signal(signal.SIGHUP),
-            signal.SIGTSTP: suspend,
-            signal.SIGWINCH: draw,
+        handlers: dict[str, Callable[[], None]] = {
+            "SIGINT": stop.set,
+            "SIGTERM": lambda: on_signal(signal.SIGTERM),
+            "SIGHUP": lambda: on_signal(signal.SIGHUP),
+            "SIGTSTP": suspend,
+            "SIGWINCH": draw,
         }
-        with _signal_handlers(handlers), _key_reader(screen, on_input):
-            await _run_until(stop, model.follow(), model.paint(draw))
+        with portability.handle_signals(handlers):
+            readers = [wait_for_key()] if screen.has_keys else []
+            await _run_until(stop, model.follow(), model.paint(draw), *readers)
     for signum in received_signals:
         signal.signal(signum, signal.SIG_DFL)
         os.kill(os.getpid(), signum)
 
 
 async def _run_until(stop: asyncio.Event, *work: Coroutine[None, None, None]) -> None:
-    """Run coroutines until `stop` is set, propagating their errors."""
+    """Run coroutines until one returns or `stop` is set, propagating their errors."""
     tasks = [asyncio.create_task(coroutine) for coroutine in (*work, stop.wait())]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -151,31 +153,6 @@ async def _run_until(stop: asyncio.Event, *work: Coroutine[None, None, None]) ->
         await asyncio.gather(*tasks, return_exceptions=True)
     for task in done:
         task.result()
-
-
-@contextlib.contextmanager
-def _signal_handlers(handlers: dict[signal.Signals, Callable[[], None]]) -> Iterator[None]:
-    loop = asyncio.get_running_loop()
-    for number, handler in handlers.items():
-        loop.add_signal_handler(number, handler)
-    try:
-        yield
-    finally:
-        for number in handlers:
-            loop.remove_signal_handler(number)
-
-
-@contextlib.contextmanager
-def _key_reader(screen: Screen, on_input: Callable[[], None]) -> Iterator[None]:
-    loop = asyncio.get_running_loop()
-    if not screen.has_keys:
-        yield
-        return
-    loop.add_reader(sys.stdin.fileno(), on_input)
-    try:
-        yield
-    finally:
-        loop.remove_reader(sys.stdin.fileno())
 
 
 class _DashboardModel:

@@ -9,10 +9,8 @@ import hmac
 import importlib
 import os
 import secrets
-import signal
 import socket
 import ssl
-import sys
 import tempfile
 import threading
 import webbrowser
@@ -20,7 +18,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import NamedTuple
 
-from skep import client, ssh
+from skep import client, portability, ssh
 from skep.cli.cluster import session
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
@@ -45,6 +43,7 @@ from skep.ui.users import User
 
 # A fixed address keeps bookmarks working across restarts.
 HOST = "127.0.0.1"
+_OPEN_MANUALLY = "open this link in a browser, and do not share it"
 
 
 class _Links(NamedTuple):
@@ -110,7 +109,7 @@ class _LocalAuthenticator:
         if self._is_opened or not _tokens_match(token, self._links.browser):
             return None
         # Root could read the key from this process anyway.
-        if _peer_uid(port, self._port) not in (0, os.geteuid()):
+        if portability.read_peer_uid(HOST, port, self._port) not in (0, portability.get_user_id()):
             return None
         self._is_opened = True
         return self._key
@@ -147,8 +146,10 @@ def ui(options: UIOptions) -> None:
     # Ctrl-C is the normal way to stop the server.
     with contextlib.suppress(KeyboardInterrupt):
         print(address + links.printed, flush=True)
-        note("do not share this link; press Ctrl-C to stop")
-        if not options.no_browser:
+        # Only Linux reports the user at the other end of a connection; see `_Links`.
+        action = "do not share this link" if portability.IS_LINUX else _OPEN_MANUALLY
+        note(f"{action}; press Ctrl-C to stop")
+        if portability.IS_LINUX and not options.no_browser:
             # Launch the browser concurrently, because it takes as long to start as the server.
             threading.Thread(
                 target=webbrowser.open, args=(address + links.browser,), daemon=True
@@ -161,19 +162,11 @@ def _tokens_match(actual: str, expected: str) -> bool:
     return hmac.compare_digest(actual.encode(), expected.encode())
 
 
-def _peer_uid(port: int, server_port: int) -> int | None:
-    """Return the UID of the process that connected from `port`. See proc(5)."""
-    host = f"{int.from_bytes(socket.inet_aton(HOST), sys.byteorder):08X}"
-    endpoints = [f"{host}:{port:04X}", f"{host}:{server_port:04X}"]
-    lines = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
-    return next((int(line[7]) for line in lines if line[1:3] == endpoints), None)
-
-
 def _listen(port: int | None) -> socket.socket:
     """Return a listening loopback socket. Raises Failure if the requested port is in use."""
     for candidate in (WEB_UI_PORT, 0) if port is None else (port,):
         sock = socket.socket()
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        portability.allow_rebinding(sock)
         try:
             sock.bind((HOST, candidate))
         except OSError as error:
@@ -208,10 +201,11 @@ async def _serve(
 
     env = client_env(identity)
     stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    deadline_s = session.CALL_DEADLINE_S
-    async with client.connect(info.addresses, env=env, deadline_s=deadline_s) as cluster:
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(portability.handle_signals({"SIGINT": stop.set, "SIGTERM": stop.set}))
+        cluster = await stack.enter_async_context(
+            client.connect(info.addresses, env=env, deadline_s=session.CALL_DEADLINE_S)
+        )
         follower = Follower(cluster, env, info.title)
         # Read the cluster state while the server module loads.
         follower.leave(follower.join())

@@ -9,7 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Any, BinaryIO
 
-from skep import client
+from skep import client, portability
 from skep.cli.cluster import deletion, operation_wait, session
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import (
@@ -21,7 +21,7 @@ from skep.cli.parser.storage import (
     VolumeRemoveOptions,
 )
 from skep.cli.terminal import output
-from skep.cli.terminal.streams import STDIO, open_atomic, read_chunks
+from skep.cli.terminal.streams import STDIO, open_atomic
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.client.volumes import measure_copies
@@ -312,7 +312,7 @@ def import_(options: VolumeImportOptions) -> None:
 
     try:
         with _open_input(options.file) as file:
-            chunks = read_chunks(file.fileno(), READ_BYTES)
+            chunks = portability.read_chunks(file.fileno(), READ_BYTES)
             size_bytes = os.fstat(file.fileno()).st_size
             session.run(options, lambda cluster: script(cluster, chunks, size_bytes))
     except OSError as error:

@@ -10,6 +10,8 @@ import json
 import os
 import sys
 
+from skep import portability
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 # Without a limit, entries would accumulate when scripts create clusters.
 MAX_ENTRIES = 50
-_VARIABLES = ("SKEP_ADDRESS", "SKEP_CONTEXT", "SKEP_CONFIG", "SKEP_HOME", "SKEP_IDENTITY", "HOME")
+_VARIABLES = ("SKEP_ADDRESS", "SKEP_CONTEXT", "SKEP_CONFIG", "SKEP_HOME", "SKEP_IDENTITY")
 
 
 def cache_directory() -> str:
@@ -29,7 +31,7 @@ def cache_directory() -> str:
     """
     base = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     try:
-        is_owned = os.path.isabs(base) and os.stat(os.path.dirname(base)).st_uid == os.geteuid()
+        is_owned = os.path.isabs(base) and portability.is_owned(os.path.dirname(base))
     except OSError:
         is_owned = False
     return os.path.join(base, "skep") if is_owned else ""
@@ -55,7 +57,7 @@ def write(name: str, entry: str, value: object) -> None:
         os.makedirs(cache_directory() or os.devnull, mode=0o700, exist_ok=True)
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             json.dump(entries, file)
-        os.replace(temporary, path)
+        portability.replace(temporary, path)
     except OSError:
         return
 
@@ -63,7 +65,8 @@ def write(name: str, entry: str, value: object) -> None:
 def cache_key(options: ClusterOptions) -> str:
     """Return a cache key built from the options and variables that select a cluster."""
     flags = (options.managers_address, options.context, options.cluster)
-    return json.dumps([*flags, *map(os.environ.get, _VARIABLES), os.geteuid(), sys.prefix])
+    variables = map(os.environ.get, (*_VARIABLES, portability.HOME_VARIABLE))
+    return json.dumps([*flags, *variables, portability.get_user_id(), sys.prefix])
 
 
 def stamps(paths: Sequence[str]) -> dict[str, list[int] | None]:

@@ -64,7 +64,7 @@ def check_can_create(path: Path) -> None:
 
 def write(path: Path, credentials: UserFile) -> None:
     """Write a new file that only its owner can read. Raises OSError."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(json_file(credentials))
 

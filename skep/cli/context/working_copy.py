@@ -6,17 +6,14 @@ is keyed with a random value that stays on this machine, so it reveals nothing a
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import hashlib
 import os
 
+from skep import portability
 from skep.cli.context import connection_cache
 from skep.client.adapters.stackfiles import STDIN, Sources, find_directory
 
 FILE = "working-copies.json"
-# FS_IOC_GETVERSION on 64-bit Linux. It tells a directory from a deleted one with the same inode.
-_GET_GENERATION = 0x80087601
 
 
 def identify(sources: Sources) -> str:
@@ -28,20 +25,9 @@ def identify(sources: Sources) -> str:
         return ""
     path = os.path.realpath(find_directory(sources))
     try:
-        state = path, *_read_inode(path)
+        state = path, *portability.read_inode(path)
     except OSError:
         return ""
     if not (key := connection_cache.read(FILE).get("key")):
         connection_cache.write(FILE, "key", key := os.urandom(16).hex())
     return hashlib.sha256(repr((key, state)).encode()).hexdigest()[:32]
-
-
-def _read_inode(path: str) -> tuple[int, bytes]:
-    """Return a directory's inode number and, if its file system has one, the generation."""
-    fd, generation = os.open(path, os.O_RDONLY | os.O_DIRECTORY), b""
-    try:
-        with contextlib.suppress(OSError):
-            generation = fcntl.ioctl(fd, _GET_GENERATION, bytes(8))
-        return os.fstat(fd).st_ino, generation
-    finally:
-        os.close(fd)

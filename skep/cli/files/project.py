@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from skep import stackfile
+from skep import portability, stackfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.files.compose_settings import ComposeSettings, read_settings, select_env_files
 from skep.cli.options import ProjectOptions
@@ -236,7 +236,7 @@ def _list_compose_files(variables: Mapping[str, str], start: Path, preview: str)
     value = variables.get("COMPOSE_FILE")
     paths = value.split(variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep) if value else []
     if "COMPOSE_FILE" not in os.environ and start != Path.cwd():
-        paths = [os.path.relpath(start / path) for path in paths]
+        paths = [portability.shorten_path(start / path) for path in paths]
     if preview and "COMPOSE_FILE" not in os.environ:
         for path in paths:
             Confinement(start).check(path)
@@ -253,7 +253,7 @@ def _search(start: Path, preview: str) -> Sequence[str]:
             for names in (NAMES, OVERRIDES)
         ]
         if candidates[0] is not None:
-            return [os.path.relpath(path) for path in candidates if path is not None]
+            return [portability.shorten_path(path) for path in candidates if path is not None]
         if preview and (directory / GIT).exists():
             break
     return ()

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from skep import portability
 from skep.cli.errors import Exit, Failure
 from skep.client.adapters.stackfiles import Sources, load
 from skep.errors import Rejected
@@ -60,17 +61,20 @@ class _Mounts:
         self.targets: list[str] = []
 
     def convert(self, text: str) -> object:
-        source, _, rest = text.partition(":")
+        drive, tail = portability.split_drive(text)
+        source, _, rest = tail.partition(":")
+        source = drive + source
         target, _, flags = rest.partition(":")
         if not (source and target.startswith("/")):
             return text  # An anonymous volume, or an error that the parser reports.
         self.targets.append(target)
-        if not source.startswith(("/", ".", "~")):
+        if not (drive or source.startswith(("/", ".", "~"))):
             if source not in self._outline.volumes:
                 self.volumes[source] = {"name": source}
             return text
         path, is_read_only = self._locate(source), "ro" in flags.split(",")
-        is_mounted = any(map(path.is_relative_to, self._outline.project_sources))
+        sources = self._outline.project_sources
+        is_mounted = any(map(path.is_relative_to, map(portability.to_native_path, sources)))
         if is_mounted or (is_read_only and path.is_relative_to(self._directory)):
             return f"./{os.path.relpath(path, self._directory)}:{rest}"
         self.local_paths.append(str(path))
@@ -81,7 +85,7 @@ class _Mounts:
             raise Failure(f"cannot create {source}: {error.strerror}") from None
         return {
             "type": "bind",
-            "source": str(path),
+            "source": portability.to_posix_path(str(path)),
             "target": target,
             "read_only": is_read_only,
             "bind": {"create_host_path": False},

@@ -13,6 +13,8 @@ import posixpath
 import re
 from collections.abc import Callable
 
+from skep import portability
+from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions, Options
 from skep.cli.parser.parser import Parser as Parser
 from skep.errors import relabel_field
@@ -39,6 +41,12 @@ _FAST_PATH_COMMANDS = (
     *("stack.services", "stack.ps", "wholestack.ls", "network.ls", "network.inspect"),
     *("files.ls_configs", "files.ls_secrets", "files.inspect_configs", "files.inspect_secrets"),
 )
+NODE_COMMANDS = (
+    *("machine.init", "machine.join", "machine.leave", "nodesetup.setup", "autolock.unlock"),
+    *("local.ls", "local.start", "local.stop", "local_cluster.up", "local_cluster.down"),
+    *("cluster_restore.restore", "quorum_recovery.recover", "swarm.import_swarm"),
+)
+"""The handlers that act on this machine as a node. No other command requires Linux."""
 _UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
@@ -64,6 +72,12 @@ def loader(path: str) -> Callable[[Options], None]:
     """Return a function that imports a command's handler and runs it."""
 
     def run(options: Options) -> None:
+        if path in NODE_COMMANDS and not portability.IS_LINUX:
+            raise Failure(
+                "this command requires a Linux node; run it there, or set up a server from this "
+                "machine with 'skep init USER@HOST' or 'skep node add USER@HOST'",
+                Exit.USAGE,
+            )
         if path in _FAST_PATH_COMMANDS and isinstance(options, ClusterOptions):
             fastpath = importlib.import_module("skep.cli.cluster.fastpath")
             if fastpath.try_run(path, options):

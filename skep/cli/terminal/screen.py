@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
-import termios
-import tty
 from collections.abc import Sequence
 from types import TracebackType
-from typing import Any
+
+from skep import portability
 
 # Switch to the alternate screen, hide the cursor, and disable line wrapping.
 _ENTER = "\x1b[?1049h\x1b[?25l\x1b[?7l"
@@ -19,7 +19,7 @@ class Screen:
     """A full-screen terminal on stdout. Keystrokes are read from stdin if it is also a terminal."""
 
     def __init__(self) -> None:
-        self._settings: list[Any] | None = None
+        self._keys = contextlib.ExitStack()
         self.has_keys = sys.stdin is not None and sys.stdin.isatty()
 
     def __enter__(self) -> Screen:
@@ -37,18 +37,13 @@ class Screen:
     def enter(self) -> None:
         """Switch to full-screen mode."""
         if self.has_keys:
-            self._settings = termios.tcgetattr(sys.stdin.fileno())
-            tty.setcbreak(sys.stdin.fileno())
+            self._keys.enter_context(portability.read_keys(raw=False))
         self._write(_ENTER)
 
     def leave(self) -> None:
         """Restore the terminal."""
-        try:
+        with self._keys:
             self._write(_LEAVE)
-        finally:
-            if self._settings is not None:
-                termios.tcsetattr(sys.stdin.fileno(), termios.TCSADRAIN, self._settings)
-                self._settings = None
 
     def size(self) -> tuple[int, int]:
         """Return the terminal's size as (columns, lines)."""
@@ -61,10 +56,6 @@ class Screen:
         # Clear each line before writing it, because after a full line the cursor is still on its
         # last character.
         self._write("\x1b[H" + "\r\n".join(f"\x1b[K{line}" for line in lines) + "\x1b[0m")
-
-    def keys(self) -> bytes:
-        """Read pending keystrokes. Returns b"" at EOF."""
-        return os.read(sys.stdin.fileno(), 64)
 
     def _write(self, text: str) -> None:
         # Replace characters that the terminal cannot encode with a placeholder of the same width.

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
-import select
-import signal
 import sys
-import termios
-import tty
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
+from skep import portability
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 from skep.domain.messages.logs import LogStream
-from skep.runtime.diskwork import sync_directory
 
 INPUT_BYTES = 65536
 STDIO = "-"
@@ -41,14 +38,16 @@ class RemoteCommand(Protocol):
 async def relay(command: RemoteCommand, *, is_tty: bool, has_input: bool) -> None:
     """Relay the standard streams until the command's output ends."""
     sending = asyncio.ensure_future(_send(command)) if has_input else None
+    open_output = functools.cache(portability.open_output)
     with contextlib.ExitStack() as terminal:
         if is_tty:
-            terminal.enter_context(_raw_terminal() if has_input else contextlib.nullcontext())
+            if has_input:
+                terminal.enter_context(portability.read_keys(raw=True))
             terminal.enter_context(_forward_resizes(command))
         try:
             while (received := await command.receive()) is not None:
                 out = sys.stdout if received.stream is LogStream.STDOUT else sys.stderr
-                await _write(out.fileno(), received.data)
+                await open_output(out.fileno())(received.data)
         finally:
             if sending is not None:
                 sending.cancel()
@@ -63,16 +62,7 @@ def terminal_size() -> TerminalSize:
 
 def read_stdin() -> AsyncIterator[bytes]:
     """Yield the data on stdin, which may be a terminal, a pipe or a file."""
-    return read_chunks(sys.stdin.fileno(), INPUT_BYTES)
-
-
-async def read_chunks(fd: int, size_bytes: int) -> AsyncIterator[bytes]:
-    """Yield the data of a file descriptor, without blocking the event loop while it is idle."""
-    while True:
-        await _wait_ready(fd, for_writing=False)
-        if not (data := os.read(fd, size_bytes)):
-            return
-        yield data
+    return portability.read_chunks(sys.stdin.fileno(), INPUT_BYTES)
 
 
 @contextlib.contextmanager
@@ -84,16 +74,16 @@ def open_atomic(path: str) -> Iterator[BinaryIO]:
     target = Path(path)
     temporary = target.with_name(f".{target.name}.{os.getpid()}.new")
     # The directory may be writable by other users, as /tmp is, so never reuse an existing file.
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with open(fd, "wb") as file:
             yield file
             file.flush()
             os.fsync(fd)
-        temporary.replace(target)
+        portability.replace(temporary, target)
     finally:
         temporary.unlink(missing_ok=True)
-    sync_directory(target.parent)
+    portability.sync_directory(target.parent)
 
 
 async def _send(command: RemoteCommand) -> None:
@@ -102,48 +92,9 @@ async def _send(command: RemoteCommand) -> None:
     await command.end_input()
 
 
-async def _write(fd: int, data: bytes) -> None:
-    """Write without blocking the event loop, which must keep the connection alive under a pager.
-
-    The descriptor is shared with other processes, so it cannot be made non-blocking. A pipe that
-    is ready accepts PIPE_BUF bytes at once.
-    """
-    remaining = memoryview(data)
-    while remaining:
-        if not select.select((), (fd,), (), 0)[1]:
-            await _wait_ready(fd, for_writing=True)
-        remaining = remaining[os.write(fd, remaining[: select.PIPE_BUF]) :]
-
-
-async def _wait_ready(fd: int, *, for_writing: bool) -> None:
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    try:
-        (loop.add_writer if for_writing else loop.add_reader)(fd, ready.set)
-    except PermissionError:
-        return  # Files are always ready.
-    try:
-        await ready.wait()
-    finally:
-        (loop.remove_writer if for_writing else loop.remove_reader)(fd)
-
-
-@contextlib.contextmanager
-def _raw_terminal() -> Iterator[None]:
-    """Put the terminal in raw mode, so that the command receives all keys, including Ctrl-C."""
-    fd = sys.stdin.fileno()
-    saved_attributes = termios.tcgetattr(fd)
-    tty.setraw(fd, termios.TCSADRAIN)
-    try:
-        yield
-    finally:
-        with contextlib.suppress(termios.error):  # The terminal may have been closed.
-            termios.tcsetattr(fd, termios.TCSADRAIN, saved_attributes)
-
-
 @contextlib.contextmanager
 def _forward_resizes(command: RemoteCommand) -> Iterator[None]:
     """Forward terminal size changes to the command."""
-    loop = asyncio.get_running_loop()
     pending: set[asyncio.Future[None]] = set()
 
     def on_resize() -> None:
@@ -152,8 +103,5 @@ def _forward_resizes(command: RemoteCommand) -> Iterator[None]:
         pending.add(work)
         work.add_done_callback(pending.discard)
 
-    loop.add_signal_handler(signal.SIGWINCH, on_resize)
-    try:
+    with portability.handle_signals({"SIGWINCH": on_resize}):
         yield
-    finally:
-        loop.remove_signal_handler(signal.SIGWINCH)

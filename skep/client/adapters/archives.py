@@ -21,8 +21,8 @@ from typing import IO
 from skep.client.errors import FailedPrecondition
 from skep.client.execution import CHUNK_BYTES
 from skep.explain.text import printable
+from skep.portability import HAS_UNIX_FILES, Directory, set_metadata
 
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 # Excludes setuid, setgid and sticky bits.
 _PERMISSIONS = 0o777
 
@@ -41,6 +41,8 @@ def create_archive(path: str, name: str, *, keep_owners: bool) -> Iterator[bytes
                 continue  # A socket, which `docker cp` also skips.
             entry.uname = entry.gname = ""
             entry.mtime = int(entry.mtime)
+            if not HAS_UNIX_FILES:
+                entry.mode = 0o755  # As in `docker cp`.
             if not keep_owners:
                 entry.uid = entry.gid = 0
             if entry_name:
@@ -79,25 +81,22 @@ def extract_archive(
     a symbolic link only if `is_link` is set.
 
     Returns:
-        The paths of the devices and FIFOs, which are skipped.
+        The paths of the devices and FIFOs, which are skipped. On Windows, so are symbolic links.
 
     Raises:
         FailedPrecondition: The archive is invalid, or an entry is outside its first entry.
         OSError: A file cannot be written, or would replace a directory or be reached by a link.
     """
-    base = os.open(directory, _DIRECTORY)
     try:
-        with tarfile.open(fileobj=archive, mode="r|") as entries:
+        with Directory(directory) as base, tarfile.open(fileobj=archive, mode="r|") as entries:
             return _Extractor(entries, base, name, keep_owners=keep_owners).run(is_link=is_link)
     except (tarfile.TarError, ValueError, OverflowError) as error:
         raise FailedPrecondition(printable(f"the task sent an invalid archive: {error}")) from None
-    finally:
-        os.close(base)
 
 
 class _Extractor:
     def __init__(
-        self, entries: tarfile.TarFile, base: int, name: str, *, keep_owners: bool
+        self, entries: tarfile.TarFile, base: Directory, name: str, *, keep_owners: bool
     ) -> None:
         self._entries = entries
         self._base = base
@@ -120,7 +119,7 @@ class _Extractor:
                 if entry.isdir():
                     self._make_directory(parts)
                     directories.append((parts, entry))
-                elif entry.isreg() or entry.issym() or entry.islnk():
+                elif entry.isreg() or entry.islnk() or (entry.issym() and HAS_UNIX_FILES):
                     self._replace(parts, entry)
                 else:
                     skipped.append(printable(entry.name))
@@ -130,8 +129,8 @@ class _Extractor:
             raise ValueError("it is empty")
         # Directories come last, because they may be read-only.
         for parts, entry in reversed(directories):
-            with self._open_directory(parts) as descriptor:
-                self._set_metadata(descriptor, entry)
+            with self._base.descend(parts) as directory:
+                self._set_metadata(directory.fd, directory.path, entry)
         return skipped
 
     def _locate(self, entry_name: str) -> tuple[str, ...]:
@@ -143,56 +142,49 @@ class _Extractor:
             raise ValueError(f"{entry_name!r} is outside the copied path")
         return (*self._target, *parts[len(self._root) :])
 
-    @contextlib.contextmanager
-    def _open_directory(self, parts: Sequence[str]) -> Iterator[int]:
-        descriptor = os.dup(self._base)
-        try:
-            for part in parts:
-                parent, descriptor = (
-                    descriptor,
-                    os.open(part, _DIRECTORY | os.O_NOFOLLOW, dir_fd=descriptor),
-                )
-                os.close(parent)
-            yield descriptor
-        finally:
-            os.close(descriptor)
-
     def _make_directory(self, parts: Sequence[str]) -> None:
-        with self._open_directory(parts[:-1]) as parent:
+        with self._base.descend(parts[:-1]) as parent:
+            path = parent.locate(parts[-1])
             try:
-                os.mkdir(parts[-1], stat.S_IRWXU, dir_fd=parent)
+                os.mkdir(path, stat.S_IRWXU, dir_fd=parent.fd)
             except FileExistsError:
-                if not stat.S_ISDIR(os.lstat(parts[-1], dir_fd=parent).st_mode):
+                if not stat.S_ISDIR(os.lstat(path, dir_fd=parent.fd).st_mode):
                     raise
 
     def _replace(self, parts: Sequence[str], entry: tarfile.TarInfo) -> None:
-        temporary = f".skep-cp-{secrets.token_hex(8)}"
-        with self._open_directory(parts[:-1]) as parent:
+        name = f".skep-cp-{secrets.token_hex(8)}"
+        with self._base.descend(parts[:-1]) as parent:
+            temporary, path = parent.locate(name), parent.locate(parts[-1])
             try:
-                self._create(parent, temporary, entry)
-                os.rename(temporary, parts[-1], src_dir_fd=parent, dst_dir_fd=parent)
+                self._create(parent, name, entry)
+                os.replace(temporary, path, src_dir_fd=parent.fd, dst_dir_fd=parent.fd)
             finally:
                 with contextlib.suppress(FileNotFoundError):
-                    os.unlink(temporary, dir_fd=parent)
+                    os.unlink(temporary, dir_fd=parent.fd)
 
-    def _create(self, parent: int, name: str, entry: tarfile.TarInfo) -> None:
+    def _create(self, parent: Directory, name: str, entry: tarfile.TarInfo) -> None:
+        path = parent.locate(name)
         if entry.issym():
-            os.symlink(entry.linkname, name, dir_fd=parent)
+            os.symlink(entry.linkname, path, dir_fd=parent.fd)
         elif entry.islnk():
             *directories, source = self._locate(entry.linkname)
-            with self._open_directory(directories) as other:
-                os.link(source, name, src_dir_fd=other, dst_dir_fd=parent, follow_symlinks=False)
+            with self._base.descend(directories) as other:
+                os.link(
+                    other.locate(source),
+                    path,
+                    src_dir_fd=other.fd,
+                    dst_dir_fd=parent.fd,
+                    follow_symlinks=False,
+                )
         else:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             content = self._entries.extractfile(entry)
             assert content is not None, entry.name
-            with open(os.open(name, flags, 0o600, dir_fd=parent), "wb") as file:
+            with open(os.open(path, flags, 0o600, dir_fd=parent.fd), "wb") as file:
                 shutil.copyfileobj(content, file, CHUNK_BYTES)
                 file.flush()
-                self._set_metadata(file.fileno(), entry)
+                self._set_metadata(file.fileno(), path, entry)
 
-    def _set_metadata(self, descriptor: int, entry: tarfile.TarInfo) -> None:
-        if self._keep_owners:
-            os.fchown(descriptor, entry.uid, entry.gid)
-        os.fchmod(descriptor, entry.mode & _PERMISSIONS)
-        os.utime(descriptor, (entry.mtime, entry.mtime))
+    def _set_metadata(self, fd: int | None, path: str, entry: tarfile.TarInfo) -> None:
+        owner = (entry.uid, entry.gid) if self._keep_owners else None
+        set_metadata(fd, path, entry.mode & _PERMISSIONS, entry.mtime, owner)

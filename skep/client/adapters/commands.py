@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
-import select
+import contextlib
 import subprocess
 import time
 
+from skep import portability
 from skep.domain.spec.storage import SECRET_LIMIT_BYTES
 from skep.errors import Rejected
 
@@ -18,14 +18,18 @@ _POLL_S = 0.05
 def run_command(command: str, directory: str, timeout_s: float = TIMEOUT_S) -> bytes:
     """Run a shell command, and return its output, up to one byte past the limit of a secret.
 
-    It inherits stdin and stderr, so that it can prompt and report its own errors.
+    The shell is /bin/sh, or cmd.exe on Windows. It inherits stdin and stderr, so that it can
+    prompt and report its own errors.
 
     Raises:
         Rejected: The command has failed or timed out.
     """
     try:
         process = subprocess.Popen(
-            ("/bin/sh", "-c", command), cwd=directory or None, stdout=subprocess.PIPE
+            command,
+            shell=True,
+            cwd=portability.to_native_path(directory) or None,
+            stdout=subprocess.PIPE,
         )
     except OSError as error:
         raise Rejected(f"could not be started: {error.strerror}") from None
@@ -43,14 +47,18 @@ def run_command(command: str, directory: str, timeout_s: float = TIMEOUT_S) -> b
 def _read_output(process: subprocess.Popen[bytes], timeout_s: float) -> bytes:
     """Read until the process exits. An agent that it has started may keep the pipe open."""
     assert process.stdout is not None
-    pipes, output, deadline = [process.stdout.fileno()], b"", time.monotonic() + timeout_s
+    pipe, output, deadline = process.stdout.fileno(), b"", time.monotonic() + timeout_s
     while len(output) <= SECRET_LIMIT_BYTES:
         has_exited = process.poll() is not None
-        if select.select(pipes, (), (), 0 if has_exited else _POLL_S)[0]:
-            chunk = os.read(pipes[0], SECRET_LIMIT_BYTES + 1 - len(output))
-            output, pipes = output + chunk, pipes if chunk else []
+        size_bytes = SECRET_LIMIT_BYTES + 1 - len(output)
+        chunk = portability.read_available(pipe, size_bytes, 0 if has_exited else _POLL_S)
+        if chunk:
+            output += chunk
         elif has_exited:
             break
+        elif chunk is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(_POLL_S)
         if time.monotonic() > deadline:
             raise Rejected(f"did not finish within {timeout_s:g} s")
     return output

@@ -11,6 +11,7 @@ import posixpath
 import stat
 import tempfile
 
+from skep import portability
 from skep.client.adapters.archives import create_archive, extract_archive
 from skep.client.errors import FailedPrecondition, NotFound
 from skep.client.task_files import TaskFiles
@@ -35,6 +36,7 @@ async def copy_from(
             "or copy the link into an existing directory"
         )
     directory, name = _place(source, entry.isdir(), target, is_directory)
+    directory = portability.to_native_path(directory)
     os.stat(directory)
     # Nothing is replaced unless the whole archive arrives.
     with tempfile.TemporaryFile(dir=directory) as archive:
@@ -55,6 +57,7 @@ async def copy_to(
     target, entry = await files.resolve(destination)
     target = target.rstrip("/") + ("/" if destination.endswith("/") else "")
     is_directory = None if entry is None else entry.isdir()
+    source = portability.to_posix_path(source)
     directory, name = _place(source, is_source_directory, target, is_directory)
     # GNU tar would create missing directories in some cases, and `docker cp` never does.
     if entry is None and await files.stat(f"{directory}/.") is None:
@@ -73,7 +76,8 @@ def _inspect_destination(destination: str) -> tuple[str, bool | None]:
     """Return a local path without links, and whether it is a directory, or None if missing."""
     path = os.path.realpath(destination)
     is_directory = os.path.isdir(path) if os.path.exists(path) else None
-    return path + ("/" if destination.endswith("/") else ""), is_directory
+    suffix = "/" if portability.to_posix_path(destination).endswith("/") else ""
+    return portability.to_posix_path(path) + suffix, is_directory
 
 
 def _place(

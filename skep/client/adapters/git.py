@@ -114,7 +114,7 @@ def list_tracked(source: Path, project_directory: str) -> list[bytes] | None:
     directory = _find_accessible(source)
     if not find_checkout(str(directory)):
         return None
-    prefix = os.fsencode(source.relative_to(directory))
+    prefix = os.fsencode(source.relative_to(directory).as_posix())
     options = ("ls-files", "-z", "--recurse-submodules", "--")
     listing = _run_git(directory, (), "--literal-pathspecs", *options, os.fsdecode(prefix))
     if listing is None:
@@ -123,6 +123,22 @@ def list_tracked(source: Path, project_directory: str) -> list[bytes] | None:
         return None
     start = 0 if directory == source else len(prefix) + 1
     return [name[start:] for name in listing.split(b"\0") if name]
+
+
+def read_modes(source: Path) -> dict[bytes, int]:
+    """Return the modes in Git's index of the files at or below a path, by their relative path.
+
+    The result is empty outside a checkout, or if Git fails.
+    """
+    directory = _find_accessible(source)
+    if not find_checkout(str(directory)):
+        return {}
+    prefix = source.relative_to(directory).as_posix()
+    options = ("ls-files", "-z", "--stage", "--recurse-submodules", "--", prefix)
+    listing = _run_git(directory, (), "--literal-pathspecs", *options) or b""
+    start = 0 if directory == source else len(os.fsencode(prefix)) + 1
+    lines = (line.partition(b"\t") for line in listing.split(b"\0")[:-1])
+    return {name[start:]: int(details.split()[0], 8) for details, _, name in lines}
 
 
 def list_absent(source: Path) -> list[bytes]:
@@ -159,7 +175,7 @@ def read_staged(source: Path, limit: int) -> list[tuple[bytes, int, bytes]] | No
             `limit`.
     """
     directory = _find_accessible(source.parent)
-    prefix = os.fspath(source.relative_to(directory))
+    prefix = source.relative_to(directory).as_posix()
     listing = _run_git(directory, (), "--literal-pathspecs", "ls-files", "-z", "-s", "--", prefix)
     lines, files = (listing or b"").split(b"\0")[:-1], []
     if listing is None or len(lines) > limit:

@@ -9,22 +9,28 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from skep.client.adapters.git import GitError, list_absent, list_tracked, read_staged
+from skep import portability
+from skep.client.adapters.git import GitError, list_absent, list_tracked, read_modes, read_staged
 from skep.client.adapters.project import GIT, Project
 from skep.domain import bundles, shipping, sqlite
 from skep.domain.base import replace
 from skep.domain.bundles import Entry
 from skep.domain.spec.storage import LocalPath, LocalPathState
 from skep.errors import Rejected
+from skep.explain.text import printable
 from skep.runtime.fileidentity import read_identity
 from skep.stackfile.mounts import ScanRequest
+from skep.stackfile.warnings import Impact, StackWarning, Warn
 
 _ID_LIMIT = 2**31
 # Each takes a Git command.
 _LOCKED_FILES_LIMIT = 32
+_FIRST_LINE_LIMIT_BYTES = 1024
 
 
-def scan(request: ScanRequest, confinement: Project | None = None) -> LocalPath:
+def scan(
+    request: ScanRequest, confinement: Project | None = None, warn: Warn = lambda _: None
+) -> LocalPath:
     """Inspect and pack a project path.
 
     Links inside a directory are packed as links and never followed. The `.git` of the project or
@@ -33,16 +39,54 @@ def scan(request: ScanRequest, confinement: Project | None = None) -> LocalPath:
     Args:
         request: The path.
         confinement: For a preview, the only directory that may be read.
+        warn: Receives warnings about scripts that cannot run on a node.
 
     Returns:
         The path's description. If it cannot be packed, `problem` explains why.
     """
-    local = _describe(request, confinement)
+    source, directory = map(portability.to_native_path, (request.source, request.directory))
+    request = request._replace(source=source, directory=directory)
+    local = _describe(request, confinement, warn)
     has_content = local.state is LocalPathState.CONTENT
     return replace(local, identity=read_identity(request.source)) if has_content else local
 
 
-def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
+def check_line_endings(path: str, data: bytes, warn: Warn, *, is_executable: bool) -> None:
+    """Warn if a file is a script with CRLF line endings, which Linux does not run."""
+    line, newline, _ = data[:_FIRST_LINE_LIMIT_BYTES].partition(b"\n")
+    is_script = line.startswith(b"#!") and (is_executable or line.endswith(b"sh\r"))
+    if newline and line.endswith(b"\r") and (is_script or path.endswith(".sh")):
+        text = (
+            f"the script {printable(path)} has Windows line endings (CRLF), so it will fail on "
+            "the node; if Git has converted them, add '* text=auto eol=lf' to .gitattributes, "
+            "delete the file and restore it with 'git checkout'; otherwise, save it with LF"
+        )
+        warn(StackWarning(text, impact=Impact.BROKEN))
+
+
+def is_executable(path: str) -> bool:
+    """Return whether a local file is executable on a node."""
+    try:
+        if portability.HAS_UNIX_FILES:
+            return bool(os.stat(path).st_mode & 0o111)
+        with open(path, "rb") as file:
+            return bool(_infer_mode(read_modes(Path(path)).get(b""), file.read(2)) & 0o111)
+    except (OSError, ValueError):
+        return False
+
+
+def _infer_mode(indexed: int | None, data: bytes) -> int:
+    """Return the mode of a regular file on Windows: that in Git's index, or else a script's.
+
+    Git checks out a link as a file that contains its target, unless it may create links.
+    """
+    if indexed is not None and stat.S_ISLNK(indexed):
+        return stat.S_IFLNK | 0o777
+    is_executable = data.startswith(b"#!") if indexed is None else indexed & 0o111
+    return stat.S_IFREG | (0o755 if is_executable else 0o644)
+
+
+def _describe(request: ScanRequest, confinement: Project | None, warn: Warn) -> LocalPath:
     local = LocalPath(path=request.path, state=LocalPathState.CONTENT)
     source, directory = Path(os.path.realpath(request.source)), os.path.realpath(request.directory)
     if not source.is_relative_to(directory) or not _is_allowed(source, confinement):
@@ -57,6 +101,9 @@ def _describe(request: ScanRequest, confinement: Project | None) -> LocalPath:
     tracked = {at for name in names or () for at in (name, *shipping.list_parents(name))}
     walker = _Walker(source, directory, excluded, tracked, hides_git=confinement is not None)
     local, entries = walker.pack(local)
+    for entry in entries:
+        path = os.fsdecode(shipping.join(os.fsencode(request.path), entry.path))
+        check_line_endings(path, entry.data, warn, is_executable=bool(entry.mode & 0o111))
     if local.problem and os.path.isfile(source):
         # A file that is too large to ship can still be used in place.
         with contextlib.suppress(OSError), source.open("rb") as file:
@@ -107,6 +154,7 @@ class _Walker:
         self._excluded = excluded
         self._tracked = tracked
         self._hides_git = hides_git
+        self._modes = read_modes(root) if tracked and not portability.HAS_UNIX_FILES else {}
         self._is_tracked_only = False
         self._locked: list[bytes] = []
         self._count = self._size = 0
@@ -148,7 +196,7 @@ class _Walker:
 
     def walk(self, path: bytes, depth: int) -> Iterator[tuple[bytes, os.stat_result]]:
         status = os.lstat(self._locate(path))
-        kind = stat.S_IFMT(status.st_mode)
+        kind = stat.S_IFMT(portability.read_mode(status))
         if kind not in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK) or (
             kind == stat.S_IFLNK and not path
         ):
@@ -166,20 +214,23 @@ class _Walker:
             self._locked.append(path)
             return
         for name in sorted(os.listdir(self._locate(path))) if kind == stat.S_IFDIR else ():
-            child = os.path.join(path, name)
+            child = shipping.join(path, name)
             is_git = self._hides_git and name.lower() == GIT.encode()
             is_wanted = child in self._tracked or not self._is_tracked_only
             if is_wanted and child not in self._excluded and not is_git:
                 yield from self.walk(child, depth + 1)
 
     def read(self, path: bytes, status: os.stat_result) -> Entry:
-        data = b""
-        if stat.S_ISLNK(status.st_mode):
-            data = os.readlink(self._locate(path))
-        elif stat.S_ISREG(status.st_mode):
-            fd = os.open(self._locate(path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-            with open(fd, "rb") as file:
-                data = file.read(status.st_size)
+        data, mode = b"", portability.read_mode(status)
+        if stat.S_ISLNK(mode):
+            data = os.fsencode(
+                portability.to_posix_path(os.fsdecode(os.readlink(self._locate(path))))
+            )
+        elif stat.S_ISREG(mode):
+            data = portability.read_unfollowed(self._locate(path), status.st_size)
+            mode = mode if portability.HAS_UNIX_FILES else _infer_mode(self._modes.get(path), data)
+        if stat.S_ISLNK(mode) and not path:
+            raise Rejected("is a link that Git has checked out as a file; mount its target instead")
         uid, gid = (number if number < _ID_LIMIT else 0 for number in status[4:6])
-        entry = Entry(path=path, mode=status.st_mode, data=data, uid=uid, gid=gid)
+        entry = Entry(path=path, mode=mode, data=data, uid=uid, gid=gid)
         return replace(entry, is_tracked=True) if path in self._tracked else entry

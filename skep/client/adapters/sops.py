@@ -7,6 +7,7 @@ import os
 import subprocess
 from collections.abc import Mapping
 
+from skep import portability
 from skep.stackfile.sops import Decryptor, decrypt_with_age
 from skep.stackfile.sops_format import (
     CorruptValueError,
@@ -61,14 +62,15 @@ def _run_sops(keys: Mapping[str, str], file: EncryptedFile) -> bytes:
     types = ("--input-type", file.format.value, "--output-type", output)
     try:
         # Its stderr is never shown, because it can have a hash of the plaintext or a part of a key.
-        result = subprocess.run(
-            ("sops", "--decrypt", *types, "/dev/stdin"),
-            input=file.text.encode(),
-            capture_output=True,
-            env={**os.environ, **keys},
-            timeout=_TIMEOUT_S,
-            check=False,
-        )
+        with portability.name_stdin(data := file.text.encode()) as path:
+            result = subprocess.run(
+                ("sops", "--decrypt", *types, path),
+                input=data,
+                capture_output=True,
+                env={**os.environ, **keys},
+                timeout=_TIMEOUT_S,
+                check=False,
+            )
     except OSError as error:
         raise SopsError(
             f"the file is encrypted with sops, which cannot be run ({error.strerror}); install it "

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from skep import stackfile
+from skep import portability, stackfile
 from skep.client.adapters.commands import run_command
 from skep.client.adapters.git import find_project_checkout
 from skep.client.adapters.project import Project
-from skep.client.adapters.scanning import scan
+from skep.client.adapters.scanning import check_line_endings, is_executable, scan
 from skep.client.adapters.sops import KEY_VARIABLES, preview_decryptor, user_decryptor
 from skep.domain.base import replace
 from skep.domain.compose_files import NAMES
@@ -101,17 +101,25 @@ def load(
     if project is not None:
         _warn_about_withheld_variables(files, variables, warn)
     profiles = (variables.get(stackfile.PROFILES_VARIABLE, ""), *sources.profiles)
+
+    def read_referenced(posix_path: str) -> bytes:
+        path = portability.to_native_path(posix_path)
+        data = _read_referenced_file(path) if project is None else project.read(path)
+        check_line_endings(path, data, warn, is_executable=False)
+        return data
+
+    checkout = find_project_checkout(directory) if project is None else ""
     reading = ReadOptions(
         environ={**variables, stackfile.PROFILES_VARIABLE: ",".join(filter(None, profiles))},
         name=sources.name or variables.get(stackfile.NAME_VARIABLE, ""),
         fallback_name=_name_after(directory) if sources.directory else _default_stack_name(first),
-        directory=directory,
-        checkout=find_project_checkout(directory) if project is None else "",
+        directory=portability.to_posix_path(directory),
+        checkout=portability.to_posix_path(checkout),
         warn=warn,
-        open=_read_referenced_file if project is None else project.read,
-        is_executable=_is_executable,
+        open=read_referenced,
+        is_executable=lambda path: is_executable(portability.to_native_path(path)),
         decrypt=decryptor,
-        scan=lambda request: scan(request, project),
+        scan=lambda request: scan(request, project, warn),
     )
     return files, reading
 
@@ -128,7 +136,9 @@ def list_default_env_files(sources: Sources) -> list[str]:
     paths = [sources.local_env_file]
     if sources.reads_default_env_file:
         paths.append(os.path.join(find_directory(sources), ".env"))
-    return list(dict.fromkeys(os.path.relpath(path) for path in paths if os.path.isfile(path)))
+    return list(
+        dict.fromkeys(portability.shorten_path(path) for path in paths if os.path.isfile(path))
+    )
 
 
 def _choose_decryptor(sources: Sources) -> Decryptor:
@@ -165,7 +175,7 @@ def read(files: Sequence[StackText], reading: ReadOptions, sources: Sources) -> 
     """
     if sources.preview:
         stack = stackfile.read_preview(files, reading, sources.preview)
-        builds = map(Project(reading.directory).confine_build, stack.builds)
+        builds = map(Project(find_directory(sources)).confine_build, stack.builds)
         return stack._replace(builds=tuple(builds))
     run = run_command if sources.run_commands else skip_command
     return stackfile.read(files, replace(reading, run_command=run))
@@ -211,13 +221,6 @@ def _read_referenced_file(path: str) -> bytes:
         return file.read(CONFIG_LIMIT_BYTES + 1)
 
 
-def _is_executable(path: str) -> bool:
-    try:
-        return bool(os.stat(path).st_mode & 0o111)
-    except (OSError, ValueError):
-        return False
-
-
 def load_variables(
     defaults: Sequence[Path],
     env_files: Sequence[str],
@@ -232,7 +235,9 @@ def load_variables(
     lines are skipped, because they may be intended for another tool.
     """
     if not env_files:
-        for path in (os.path.relpath(default) for default in defaults if default.is_file()):
+        for path in (
+            portability.shorten_path(default) for default in defaults if default.is_file()
+        ):
             file = EnvFile(path, read_file(path), is_lenient=True)
             environ = {**stackfile.read_variables(file, environ, warn, decryptor), **environ}
         return environ

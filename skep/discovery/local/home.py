@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import socket
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from skep import portability
 from skep.discovery.local import core
 from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.text import json_file
@@ -90,6 +90,12 @@ class Home:
     def require(self) -> core.LocalCluster:
         """Load the cluster. Raise OperationError if it does not exist."""
         cluster = self.load()
+        if cluster is None and not portability.IS_LINUX:
+            raise OperationError(
+                "no cluster is selected; create one with 'skep init USER@HOST', or connect to one "
+                "with 'skep context import FILE' or 'skep context use NAME'",
+                ErrorKind.INVALID,
+            )
         if cluster is None:
             options = " or ".join(f"--cluster {name}" for name in names()[:3])
             hint = f"use {options}" if options else "there are no local clusters"
@@ -167,6 +173,8 @@ def _lock(path: Path) -> int | None:
 
     Holders delete the file, so a lock is valid only while the path still refers to the locked file.
     """
+    import fcntl  # Clients on every platform import this module to look for a local cluster.
+
     for _ in range(LOCK_ATTEMPTS):
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

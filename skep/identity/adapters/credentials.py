@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from skep import portability
 from skep.domain.base import Struct
 from skep.domain.compatibility import EarlierRelease
 from skep.domain.identity import Identity, IssuedIdentity
@@ -228,15 +229,15 @@ def replace_file(path: Path, data: bytes) -> None:
     temporary = path.with_name(f".{path.name}.new")
     # Root writes to directories that other users own, so never follow or reuse an existing file.
     temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with open(descriptor, "wb") as file:
         owner = os.stat(path.parent)
-        if os.geteuid() == 0:
+        if portability.get_user_id() == 0:
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
-    os.replace(temporary, path)
+    portability.replace(temporary, path)
 
 
 def _read(path: Path) -> bytes:
