@@ -162,7 +162,7 @@ def test_an_old_copy_is_used_or_deleted(cluster: LocalCluster) -> None:
 
 def test_the_directory_of_a_running_task_is_taken_away(cluster: LocalCluster) -> None:
     stack, user = Stack(cluster, "live"), str(cluster.home / "anna.skep")
-    stack.deploy({"db": writer("db", "w1", x_backup={"stop": True})})
+    stack.deploy({"db": writer("db", "w1", user="nobody", x_backup={"stop": True})})
     stack.skep("user", "create", "anna", "--role=deployer", "--stack=live", "--file", user)
     stack.skep("context", "import", user)
     stack.skep("context", "use", "default")
