@@ -28,6 +28,8 @@ EMBEDDED_SCRIPTS = {
     "completion": SCRIPTS["bash"],
     "facts": facts.PROBE_SCRIPT,
     "installation": setup.INSTALL,
+    "docker installation": setup.INSTALL_DOCKER,
+    "find manager": setup.FIND_MANAGER,
     "read agent config": setup.READ_AGENT_CONFIG,
     "package build": sources.BUILD,
     "joining": _join_script(),

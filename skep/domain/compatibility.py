@@ -44,5 +44,10 @@ def check_upgrade(release: str) -> None:
         )
 
 
+def is_same_series(release: str, other: str) -> bool:
+    """Return whether two releases differ at most in their patch level."""
+    return _parse_release(release)[:2] == _parse_release(other)[:2]
+
+
 def _parse_release(release: str) -> list[int]:
     return [int(number) for number in re.findall("[0-9]{1,9}", release)[:3]]

@@ -21,7 +21,6 @@ from skep.errors import ErrorKind, OperationError
 from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.allocator.core import ingress
 from skep.manager.orchestration.allocator.core.networks import find_ingress_network, new_ingress
-from skep.nodesetup import host
 from skep.runtime import hostnet
 
 UsedNetworks = Mapping[IPv4Network, str]
@@ -42,6 +41,9 @@ def read_used_networks() -> UsedNetworks:
 
 def _read_docker_networks() -> UsedNetworks:
     """Return the engine's local networks, which have no routes until it has started."""
+    # Clients on any platform import this module for `check_remote_routes`.
+    from skep.nodesetup import host
+
     used = {}
     connection = http.client.HTTPConnection("docker")
     with (

@@ -1,4 +1,4 @@
-"""An in-process SSH server for a simulated machine.
+"""OpenSSH's server in front of a simulated machine.
 
 The machine is a directory with a real shell. Commands that would change the system (apt-get, skep,
 sudo, ...) are replaced by scripts that record their arguments.
@@ -6,34 +6,42 @@ sudo, ...) are replaced by scripts that record their arguments.
 
 from __future__ import annotations
 
-import asyncio
+import getpass
+import os
+import shutil
+import socket
 import subprocess
-import threading
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from tests.support.debs import write_package
+from tests.support.local_cluster import eventually
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")
-    import asyncssh
+USER, PASSWORD = getpass.getuser(), "correct 'horse'"
+SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin")
+START_S = 30.0
 
-USER, PASSWORD = "ada", "correct horse"
-
+TOOLS = "sh bash cat chmod cp date env flock grep head mkdir mktemp rm sed seq tail timeout touch"
 PROGRAMS = {
     "id": 'cat "$SKEP_ROOT/uid"',
-    "ip": 'cat "$SKEP_ROOT/routes"',
+    "ip": 'if [ "$2" = get ]; then cat "$SKEP_ROOT/route"; else cat "$SKEP_ROOT/routes"; fi',
     "dpkg": '[ "$1" != --print-architecture ] || cat "$SKEP_ROOT/arch"',
     "dpkg-query": '[ -e "$SKEP_ROOT/release" ] && echo "installed $(cat "$SKEP_ROOT/release")"',
+    "apt-cache": '[ "$2" != docker-cli ] || echo "  Candidate: 26.1"',
     "apt-get": """
         for last in "$@"; do :; done
         [ -e "$SKEP_ROOT/lists" ] || [ "$last" = update ] || { echo "E: no lists"; exit 100; }
         if [ "$last" = update ]; then touch "$SKEP_ROOT/lists"; exit; fi
+        echo "$@" >>"$SKEP_ROOT/installed"
+        [ -f "$last" ] || exit 0
         cp "$last" "$SKEP_ROOT/skep.deb"
         echo 0.9 >"$SKEP_ROOT/release"
     """,
+    "systemctl": '[ "$1" != is-active ]',
+    "ufw": 'echo "ufw $*" >>"$SKEP_ROOT/rules"',
     "skep": """
         [ "$1" = join ] || exit 1
         read -r token
@@ -44,104 +52,109 @@ PROGRAMS = {
     """,
     # Emulates the password prompt of sudo(8).
     "sudo": f"""
-        if [ "$1" = -n ]; then echo "sudo: a password is required" >&2; exit 1; fi
-        [ "$1 $2 $3 $4 $5" = "-k -S -p  --" ] || exit 2
+        echo "$@" >>"$SKEP_ROOT/commands"
+        if [ "$3" = -n ]; then echo "sudo: a password is required" >&2; exit 1; fi
+        [ "$1 $2 $3 $4 $5 $6" = "-H -k -S -p  --" ] || exit 2
         read -r password
         [ "$password" = "{PASSWORD}" ] || {{ echo "sudo: 1 incorrect attempt" >&2; exit 1; }}
-        shift 5
+        shift 6
         exec "$@"
     """,
 }
 
 
-def new_key() -> asyncssh.SSHKey:
-    """Generate a host or user key pair."""
-    return asyncssh.generate_private_key("ssh-ed25519")
+def write_key(path: Path) -> str:
+    """Generate a host or user key pair, and return the public key."""
+    subprocess.run(
+        ("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "", "-f", path), check=True
+    )
+    return path.with_suffix(".pub").read_text().strip()
 
 
 class SshServer:
-    """The server and its machine. `commands` lists the commands that it has received."""
+    """The server and its machine. Its login prints text, as rc files do."""
 
     def __init__(self, root: Path) -> None:
-        self.root = root
-        self.port = 0
-        self.commands: list[str] = []
-        self.host_key = new_key()
-        self.key = root / "id"
-        new_key().write_private_key(self.key)
+        if SSHD is None or shutil.which("ssh") is None:
+            pytest.skip("requires OpenSSH's client and server")
+        self.root, self.key = root, root / "id"
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.port: int = probe.getsockname()[1]
+        self.host_key = write_key(root / "host")
+        write_key(self.key)
+        (root / "bin").mkdir()
+        for name in (*TOOLS.split(), "uname", "wc"):
+            (root / "bin" / name).symlink_to(shutil.which(name) or name)
         for name, text in PROGRAMS.items():
-            path = root / "bin" / name
-            path.parent.mkdir(exist_ok=True)
-            path.write_text(f"#!/bin/sh\n{text}\n")
-            path.chmod(0o755)
+            self.write_program(f"bin/{name}", text)
+        self.write_program(
+            "login",
+            f"""
+            echo "$SSH_ORIGINAL_COMMAND" >>{root}/logins
+            printf 'Welcome!\\nskep:uid=0\\nno newline'
+            echo 'stty: not a terminal' >&2
+            exec env -i PATH={root}/bin SKEP_ROOT={root} sh -c "$SSH_ORIGINAL_COMMAND"
+            """,
+        )
         (root / "run/systemd/system").mkdir(parents=True)
         self.write("uid", "0")
         self.write("arch", "amd64")
+        self.write("route", "127.0.0.1 dev eth0 src 10.1.2.3 uid 0")
+
+    @property
+    def logins(self) -> list[str]:
+        """The remote command of each login."""
+        return self.read("logins").splitlines()
 
     def write(self, name: str, text: str) -> None:
         """Write one line to a file on the machine."""
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(f"{text}\n")
+
+    def write_program(self, name: str, script: str) -> None:
+        """Write an executable shell script on the machine."""
+        self.write(name, f"#!/bin/sh\n{script}")
+        (self.root / name).chmod(0o755)
 
     def read(self, name: str) -> str:
         """Return the contents of a file on the machine, or "" if it does not exist."""
         path = self.root / name
         return path.read_text() if path.exists() else ""
 
-    async def _serve(self, process: asyncssh.SSHServerProcess[bytes]) -> None:
-        command = process.command or ""
-        self.commands.append(command)
-        path = f"{self.root}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-        shell = await asyncio.create_subprocess_exec(
-            *("sh", "-c", command),
-            env={"PATH": path, "SKEP_ROOT": str(self.root)},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-        )
-        out, err = await shell.communicate(await process.stdin.read())
-        process.stdout.write(out)
-        process.stderr.write(err)
-        process.exit(shell.returncode or 0)
-
-    async def _run(self, is_up: threading.Event, stop: asyncio.Event) -> None:
-        class Server(asyncssh.SSHServer):
-            def password_auth_supported(self) -> bool:
-                return True
-
-            def validate_password(self, username: str, password: str) -> bool:
-                return (username, password) == (USER, PASSWORD)
-
-        async with await asyncssh.listen(
-            "127.0.0.1",
-            self.port,
-            server_factory=Server,
-            server_host_keys=[asyncssh.generate_private_key("ecdsa-sha2-nistp256"), self.host_key],
-            authorized_client_keys=asyncssh.import_authorized_keys(
-                asyncssh.read_private_key(self.key).export_public_key().decode()
-            ),
-            process_factory=self._serve,
-            encoding=None,
-        ) as server:
-            self.port = server.get_port()
-            is_up.set()
-            await stop.wait()
-
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Accept connections on a separate event loop, because the commands under test run their
-        own.
-        """
-        is_up, stop = threading.Event(), asyncio.Event()
-        loop = asyncio.new_event_loop()
-        thread = threading.Thread(target=loop.run_until_complete, args=(self._run(is_up, stop),))
-        thread.start()
-        try:
-            assert is_up.wait(30)
-            yield
-        finally:
-            loop.call_soon_threadsafe(stop.set)
-            thread.join()
-            loop.close()
+        """Accept logins of the current user with `key`."""
+        assert SSHD is not None
+        if os.geteuid() == 0:
+            Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
+        settings = (
+            f"ListenAddress 127.0.0.1:{self.port}",
+            f"HostKey {self.root}/host",
+            f"AuthorizedKeysFile {self.key}.pub",
+            f"ForceCommand {self.root}/login",
+            *("PidFile none", "StrictModes no", "PasswordAuthentication no"),
+        )
+        self.write("sshd_config", "\n".join(settings))
+        command = (SSHD, "-D", "-f", f"{self.root}/sshd_config", "-E", f"{self.root}/log")
+        with subprocess.Popen(command) as server:
+            try:
+                eventually(lambda: "listening" in self.read("log"), START_S, "sshd")
+                yield
+            finally:
+                server.terminate()
+
+
+def write_client(directory: Path, settings: str = "") -> None:
+    """Write an `ssh` that uses only `settings` and the directory's known_hosts.
+
+    ssh ignores $HOME, so the directory must be put on $PATH instead.
+    """
+    (directory / "ssh_config").write_text(
+        f"{settings}\nUserKnownHostsFile {directory}/known_hosts\nIdentityAgent none\n"
+    )
+    program = directory / "ssh"
+    program.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n')
+    program.chmod(0o755)
 
 
 def package(path: Path, release: str = "0.9", arch: str = "amd64") -> str:

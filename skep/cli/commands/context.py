@@ -150,6 +150,11 @@ def use(options: ContextUseOptions) -> None:
     """Set the current context."""
     context_store.update(lambda config: contexts.use(config, options.name))
     print(options.name)
+    note_overrides()
+
+
+def note_overrides() -> None:
+    """Point out the environment variables that take precedence over the current context."""
     for name in ("SKEP_ADDRESS", "SKEP_CONTEXT"):
         if os.environ.get(name):
             output.note(f"skep: note: ${name} is set and overrides the current context")

@@ -86,11 +86,12 @@ def init(options: InitOptions) -> None:
         print(
             f"Cluster initialized: {node.name} ({_ip(node)}) is now a manager, and also runs tasks."
         )
-        print("\nTo add a worker, install Skep on it and run:\n")
-        print(f"    skep join {token.token} {_ip(node)}\n")
-        if token.expires_at_ns is not None:
-            print("The token expires; to get a current one, run 'skep join-token worker'.")
-        print("To add a manager, run 'skep join-token manager' and follow the instructions.")
+        if not options.quiet:
+            print("\nTo add a worker, install Skep on it and run:\n")
+            print(f"    skep join {token.token} {_ip(node)}\n")
+            if token.expires_at_ns is not None:
+                print("The token expires; to get a current one, run 'skep join-token worker'.")
+            print("To add a manager, run 'skep join-token manager' and follow the instructions.")
         if options.storage:
             output.note(SHARED_TRUST)
             await cluster.volumes.enable_shared()

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-import sys
+import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from skep import client
-from skep.cli.cluster import session
+from skep.cli.cluster import servers, session
+from skep.cli.cluster.servers import Opening, Server
 from skep.cli.cluster.service_wait import AGENT_LOGS, wait_until_voter
-from skep.cli.commands import local_managers
+from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.machine import NodeAddOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
+from skep.domain.address import CONTROL_PORT, format_address, parse_address
+from skep.domain.base import lookup
 from skep.domain.messages.joining import GetJoinTokenResponse
-from skep.domain.rows.nodes import Node, NodeRole, NodeState
+from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeRole, NodeState
 from skep.domain.rows.objects import Network
+from skep.errors import OperationError
 from skep.machine import mesh, pools
-from skep.machine.packages import PackageFile, read_package
-from skep.machine.remote import facts, setup
-from skep.machine.remote.facts import Facts
+from skep.machine.packages import read_package
+from skep.machine.remote import firewall, setup, ssh
+from skep.machine.remote.ssh import Host
 
 VOTER_DEADLINE_S = 60.0
 READY_DEADLINE_S = 30.0
@@ -27,37 +32,49 @@ READY_DEADLINE_S = 30.0
 
 def add(options: NodeAddOptions) -> None:
     """Add a machine to the cluster over SSH. Steps that are already complete are skipped."""
-    from skep.machine.remote import ssh
-
     if options.machine is None:
+        from skep.cli.commands import local_managers
+
         local_managers.add(options)
         return
-    address = ssh.parse_address(options.machine, options.port, options.identity_file)
-    package = read_package(Path(options.package)) if options.package else None
+    destination = ssh.parse_destination(options.machine, options.port, options.identity_file)
+    given = read_package(Path(options.package)) if options.package else None
     role = NodeRole(options.role)
     location = mesh.parse_location(options.public_addr, options.site)
-
-    def accept(question: str) -> bool:
-        return _confirm_host_key(question, assume_yes=options.yes)
 
     async def script(cluster: Cluster) -> None:
         invitation = await cluster.membership.join_token(role)
         flags = mesh.format_join_flags(location, invitation.mesh_mtu)
-        async with ssh.log_in(address, accept, _ask_password) as host:
-            machine_facts = await setup.gather_facts(host, invitation.managers)
-            output.note(f"{host.name}: {facts.describe(machine_facts)}")
-            setup.check(host, machine_facts, package, invitation.managers)
-            if facts.needs_install(machine_facts, package):
+        flags += ("--name", options.name) if options.name else ()
+        nodes = await cluster.nodes.list()
+        releases = {lookup(node.description.attributes, RELEASE_ATTRIBUTE) or "" for node in nodes}
+        async with contextlib.AsyncExitStack() as stack:
+            toward = parse_address(invitation.managers[0])[0]
+            server = await servers.connect(stack, destination, toward, accept_new_key=options.yes)
+            package = servers.check(server, given, releases - {""})
+            if not server.facts.is_node:
                 networks = [view.network for view in await cluster.networks.list()]
-                rows: list[Network | Node] = [*networks, *await cluster.nodes.list()]
-                pools.check_remote_routes(host.name, machine_facts.routes, rows)
-            await host.become_root(machine_facts.uid)
-            if machine_facts.is_node:
-                await _check_membership(cluster, host)
-            name_flag = ("--name", options.name) if options.name else ()
-            await _set_up(host, machine_facts, package, invitation, (*name_flag, *flags))
-            _, node_id = await setup.read_node_identity(host)
+                rows: list[Network | Node] = [*networks, *nodes]
+                pools.check_remote_routes(server.host.name, server.facts.routes, rows)
+            await servers.become_root(server)
+            if server.facts.is_node:
+                await _check_membership(cluster, server.host)
+            elif invitation.mesh_mtu and not location.public_addresses:
+                servers.note_nat(server, "other nodes can connect to it directly")
+            openings = await _plan_openings(stack, options, server, nodes, invitation)
+            with_docker = servers.confirm_docker(server, yes=options.yes)
+            await servers.open_firewalls(openings, yes=options.yes)
+            manager = await setup.find_manager(server.host, invitation.managers)
+            await servers.install(server, package, with_docker=with_docker)
+            with servers.step(server, f"joining via {manager}"):
+                result = await setup.join(server.host, invitation.token, manager, flags)
+            servers.relay_warnings(server, result)
+            _, node_id = await setup.read_node_identity(server.host)
         node = await _wait_until_ready(cluster, node_id)
+        if context := contextfile.target(options).context:
+            # A manager behind NAT listens on its own address, and not on the advertised one.
+            control_address = format_address((node.description.address, CONTROL_PORT))
+            contextfile.add_server(context, destination, control_address)
         if role is NodeRole.MANAGER:
             if node.role is not role:
                 await cluster.membership.set_role(node.id, role)
@@ -69,22 +86,34 @@ def add(options: NodeAddOptions) -> None:
     session.run(options, script)
 
 
-def _confirm_host_key(question: str, *, assume_yes: bool) -> bool:
-    output.note(question)
-    if assume_yes:
-        return True
-    if not sys.stdin.isatty():
-        raise Failure(
-            "unknown host key; compare it with the output of 'ssh-keygen -lf "
-            "/etc/ssh/ssh_host_ed25519_key.pub' on that machine, then run this command again with "
-            "--yes",
-            Exit.REFUSED,
-        )
-    print("Trust this host key? [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
+async def _plan_openings(
+    stack: contextlib.AsyncExitStack,
+    options: NodeAddOptions,
+    new: Server,
+    nodes: Sequence[Node],
+    invitation: GetJoinTokenResponse,
+) -> list[Opening]:
+    """Return the rules for the existing nodes and the new one, logging in to known servers."""
+    location = mesh.parse_location(options.public_addr, options.site)
+    candidate = firewall.Candidate(
+        new.facts.address,
+        location if invitation.mesh_mtu else None,
+        is_manager=options.role == NodeRole.MANAGER.value,
+    )
+    own, others = firewall.plan_join(candidate, nodes)
+    reached: dict[str, Server] = {}
+    for destination, address in servers.list_known(options):
+        node = next((node for node in nodes if address in firewall.list_addresses(node)), None)
+        if node is not None and node.name in others:
+            try:
+                reached[node.name] = await servers.connect(stack, destination, new.facts.address)
+            except OperationError as error:
+                output.warn(f"cannot check the firewall of {node.name}: {error}")
+    openings = [Opening(name, rules, reached.get(name)) for name, rules in others.items()]
+    return [*openings, Opening(new.host.name, own, new)]
 
 
-async def _check_membership(cluster: Cluster, host: setup.Host) -> None:
+async def _check_membership(cluster: Cluster, host: Host) -> None:
     """Raise Failure if the host is already a node but is not a member of this cluster."""
     name, node_id = await setup.read_node_identity(host)
     try:
@@ -95,33 +124,6 @@ async def _check_membership(cluster: Cluster, host: setup.Host) -> None:
             "reset it, run on that machine: sudo skep leave --force",
             Exit.REFUSED,
         ) from None
-
-
-async def _set_up(
-    host: setup.Host,
-    machine_facts: Facts,
-    package: PackageFile | None,
-    invitation: GetJoinTokenResponse,
-    flags: tuple[str, ...],
-) -> None:
-    """Install Skep if needed and join the cluster, showing progress."""
-    progress = output.Progress()
-    try:
-        if package is not None and facts.needs_install(machine_facts, package):
-            size = f"{len(package.data) / 1e6:.0f} MB"
-            progress.update(f"{host.name}: copying and installing Skep {package.release} ({size})")
-            await setup.install(host, package)
-        elif package is not None and package.release != machine_facts.release:
-            output.note(
-                f"{host.name} is already a node and stays on Skep {machine_facts.release}; use "
-                "'skep upgrade' to change its version"
-            )
-        progress.update(f"{host.name}: joining via {machine_facts.manager}")
-        warnings = await setup.join(host, invitation.token, machine_facts.manager, flags)
-    finally:
-        progress.done()
-    for warning in warnings:
-        output.warn(f"{host.name}: {warning}")
 
 
 async def _wait_until_ready(cluster: Cluster, node_id: str) -> Node:
@@ -138,12 +140,3 @@ async def _wait_until_ready(cluster: Cluster, node_id: str) -> Node:
                 Exit.TIMED_OUT,
             )
         await cluster.clock.sleep(session.POLL_INTERVAL_S)
-
-
-def _ask_password(question: str) -> str | None:
-    """Prompt for a password. Returns None if stdin is not a terminal."""
-    if not sys.stdin.isatty():
-        return None
-    import getpass
-
-    return getpass.getpass(question, stream=sys.stderr)

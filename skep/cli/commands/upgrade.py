@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from skep import client
-from skep.cli.cluster import operation_wait, session
+from skep.cli.cluster import operation_wait, servers, session
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import UpgradeOptions
 from skep.client import Cluster
@@ -24,20 +24,21 @@ def upgrade(options: UpgradeOptions) -> None:
     """Upgrade the nodes one at a time, and print each node that runs the release."""
     if options.all == bool(options.nodes):
         raise Failure("specify the nodes to upgrade with either --node or --all", Exit.USAGE)
-    files = [read_package(Path(name)) for name in options.files]
+    files = [read_package(Path(name)) for name in (*options.files, *options.package)]
     releases = sorted({file.release for file in files})
     if len(releases) > 1:
         raise Failure(
             f"all packages must be from the same release, but found: {', '.join(releases)}",
             Exit.USAGE,
         )
-    packages = {file.arch: file.data for file in files}
 
     async def script(cluster: Cluster) -> None:
         if obstacles := await find_obstacles(cluster):
             raise Failure("\n  ".join(("nothing was upgraded:", *obstacles)), Exit.REFUSED)
+        selected = files or await servers.build_packages(cluster, options)
+        packages = {file.arch: file.data for file in selected}
         started = await cluster.nodes.upgrade(
-            releases[0], packages, nodes=options.nodes or None, timeout_s=options.timeout_s
+            selected[0].release, packages, nodes=options.nodes or None, timeout_s=options.timeout_s
         )
         await follow_upgrade(cluster, started, packages)
 

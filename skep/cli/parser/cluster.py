@@ -324,6 +324,7 @@ class UpgradeOptions(ClusterOptions):
     """Options for `skep upgrade`."""
 
     files: list[str]
+    package: list[str]
     all: bool
     nodes: list[str]
     timeout_s: float | None
@@ -332,7 +333,12 @@ class UpgradeOptions(ClusterOptions):
 def upgrade(upgrade: Parser) -> None:
     """Add the options of `skep upgrade`."""
     upgrade.options_type = UpgradeOptions
-    target(upgrade).refs("FILE", "Skep Debian packages, one per architecture", "files")
+    text = (
+        "Skep Debian packages, one per architecture (default: servers that the context reaches "
+        "over SSH build them from this client's clone)"
+    )
+    target(upgrade).argument("files", "FILE", text, nargs="*")
+    upgrade.values("--package", "FILE", "same as FILE; can be repeated")
     upgrade.switch("--all", "upgrade all nodes, one at a time")
     upgrade.values("--node", "NODE", "node to upgrade; can be repeated", dest="nodes")
     text = "how long a node may take to receive the package, and then to install it (default: 15m)"

@@ -17,9 +17,9 @@ _TOP_LEVEL_COMMANDS = (
     ("local", "", "cluster.local", "run a cluster on this machine, to try Skep or to develop"),
     (
         "init",
+        "bootstrap.init",
         "machine.init",
-        "machine.init",
-        "initialize a cluster with this machine as its first manager",
+        "create a cluster on a server over SSH, or on this machine",
     ),
     ("join", "machine.join", "machine.join", "join a cluster as a worker or manager"),
     (

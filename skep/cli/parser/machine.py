@@ -46,9 +46,31 @@ class NodeSetupOptions(ClusterOptions):
     availability: str
 
 
-class InitOptions(NodeSetupOptions, RecoveryOptions):
+class SshOptions(Options):
+    """Options of the commands that set up a machine over SSH."""
+
+    machine: str | None
+    package: str | None
+    port: int | None
+    identity_file: str | None
+    yes: bool
+
+
+def _add_ssh_flags(command: Parser, without_machine: str) -> None:
+    text = f"SSH destination, as root or a user with sudo access; omit it for {without_machine}"
+    command.argument("machine", "USER@HOST", text, nargs="?")
+    text = "Skep Debian package to install (default: the server builds it from this client's clone)"
+    command.value("--package", "FILE", text)
+    command.value("-p --port", "N", "SSH port (default: 22)", type=count)
+    command.value("-i --identity-file", "KEY", "SSH private key (default: the same keys as ssh)")
+    text = "accept an unknown host key, install Docker and add firewall rules without prompting"
+    command.switch("-y --yes", text)
+
+
+class InitOptions(NodeSetupOptions, RecoveryOptions, SshOptions):
     """Options for `skep init`."""
 
+    quiet: bool
     cluster_name: str | None
     default_addr_pool: list[str]
     default_addr_pool_mask_length: int | None
@@ -66,6 +88,8 @@ class InitOptions(NodeSetupOptions, RecoveryOptions):
 def init(init: Parser) -> None:
     """Add the options of `skep init`."""
     init.options_type = InitOptions
+    _add_ssh_flags(init, "this machine")
+    init.switch("-q --quiet", "do not print how to add nodes")
     _add_node_flags(init)
     text = "the name that commands print before they change the cluster (default: the node's name)"
     init.value("--cluster-name", "NAME", text)
@@ -209,33 +233,23 @@ def _add_mesh_flags(command: Parser) -> None:
     command.value("--site", "NAME", text, default="")
 
 
-class NodeAddOptions(ClusterOptions):
+class NodeAddOptions(ClusterOptions, SshOptions):
     """Options for `skep node add`."""
 
-    machine: str | None
     role: str
-    package: str | None
     name: str | None
-    port: int | None
-    identity_file: str | None
     public_addr: list[str]
     site: str
-    yes: bool
 
 
 def _add_add(node: Subparsers) -> None:
     text = "add a machine over SSH, or a manager to a local cluster"
     add = command(node, "add", "remote.add", NodeAddOptions, text, target)
-    text = "SSH destination, as root or a user with sudo access; omit it for a local cluster"
-    add.argument("machine", "USER@HOST", text, nargs="?")
+    _add_ssh_flags(add, "a local cluster")
     text = "role of the new node (default: worker)"
     add.choice("--role", "worker|manager", text, default="worker")
-    add.value("--package", "FILE", "Skep Debian package to install if Skep is missing")
     add.value("--name", "NAME", "node name (default: the hostname, or the next of m1, m2, ...)")
     _add_mesh_flags(add)
-    add.value("-p --port", "N", "SSH port (default: 22)", type=count)
-    add.value("-i --identity-file", "KEY", "SSH private key (default: the same keys as ssh)")
-    add.switch("-y --yes", "accept an unknown host key")
 
 
 # Each service moves its tasks according to its update policy. This allows for several services that

@@ -1,51 +1,51 @@
-"""Run commands on a machine over SSH, as root if necessary.
+"""Run scripts on a machine with the system's ssh, as root if necessary.
 
-Like ssh(1), this reads ~/.ssh/config and verifies host keys against known_hosts. The user can
-accept an unknown key, which is then added to that file, but a changed key is always rejected.
+One login starts one `sh`, which receives all scripts on its standard input. The login shell
+therefore parses nothing but "sh", and passwords and tokens never appear in a command line. A random
+marker separates the responses from each other, and from whatever the user's rc files print.
 """
 
 from __future__ import annotations
 
-import os
+import asyncio
+import contextlib
+import ipaddress
+import re
+import secrets
 import shlex
-import warnings
+import socket
+import subprocess
+import sys
+import tempfile
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, NamedTuple
 
 from skep.errors import ErrorKind, OperationError
+from skep.explain.text import printable
+from skep.ssh import Destination, build_command, format_address, parse_address
 
-with warnings.catch_warnings():
-    # asyncssh still supports DSA, which cryptography has deprecated.
-    warnings.simplefilter("ignore")
-    import asyncssh
-
-# Leaves time for the user to touch a security key.
-CONNECT_DEADLINE_S = 30.0
-# The connection is closed after three missed keepalives.
-KEEPALIVE_S = 15.0
+CONNECT_DEADLINE_S = 30
+# Leaves time for the user to compare a fingerprint and to type a password.
+LOGIN_DEADLINE_S = 600.0
 # sudo resolves the hostname, which is slow if the name servers are unreachable.
 SUDO_DEADLINE_S = 60.0
-LINES_SHOWN = 3
-# The same limit as in ssh(1).
-PASSWORD_ATTEMPTS = 3
+# Enough for the end of a build's log.
+LINES_SHOWN = 16
+_CHUNK_BYTES = 1 << 16
+
+# `sh` reads ahead, so the input of a command is sent only after the first marker. `cat` discards
+# the input that the command leaves unread, which `sh` would otherwise execute.
+_REQUEST = """{{ echo {marker}
+errors=$(head -c {size} | {{ {command} 2>&1 >&3 3>&-; code=$?; cat >/dev/null; exit $code; }})
+printf '{marker}\\n%s %s{marker}\\n' $? "$errors"; }} 3>&1
+"""
+
+PasswordPrompt = Callable[[str], str | None]
+"""Prompts for a password. Returns None if there is no terminal."""
 
 
-class Address(NamedTuple):
-    """An SSH destination. Fields that are None default to ~/.ssh/config or ssh's defaults."""
-
-    host: str
-    user: str | None = None
-    port: int | None = None
-    key: str | None = None
-
-    def __str__(self) -> str:
-        """Format the address as an ssh destination."""
-        return f"{self.user}@{self.host}" if self.user else self.host
-
-
-def parse_address(text: str, port: int | None, key: str | None) -> Address:
+def parse_destination(text: str, port: int | None, key: str | None) -> Destination:
     """Parse a destination of the form USER@HOST.
 
     Raises:
@@ -59,308 +59,227 @@ def parse_address(text: str, port: int | None, key: str | None) -> Address:
             ErrorKind.INVALID,
         )
     host = host.removeprefix("[").removesuffix("]")
-    if not host or (at and not user) or host.startswith("-") or any(map(str.isspace, text)):
-        raise OperationError(
-            f"invalid SSH destination '{text}': must be USER@HOST", ErrorKind.INVALID
-        )
-    if key is not None and not Path(key).expanduser().is_file():
+    path = None if key is None else Path(key).expanduser().absolute()
+    if path is not None and not path.is_file():
         raise OperationError(f"--identity-file {key}: no such file", ErrorKind.INVALID)
-    return Address(host, user or None, port, key)
+    destination = Destination(host, user if at else None, port, None if path is None else str(path))
+    # A context must be able to store it.
+    with contextlib.suppress(ValueError):
+        if parse_address(format_address(destination)).destination == destination:
+            return destination
+    raise OperationError(
+        f"invalid SSH destination '{text}': must be USER@HOST, with a --port from 1 to 65535",
+        ErrorKind.INVALID,
+    )
 
 
-class HostKey(NamedTuple):
-    """A machine's host key. `host` is the machine's name in known_hosts."""
-
-    host: str
-    port: int
-    key: asyncssh.SSHKey
-
-
-class _Client(asyncssh.SSHClient):
-    """An SSH client that trusts only the keys in known_hosts and the key the user accepted."""
-
-    def __init__(self, accepted: HostKey | None) -> None:
-        self.accepted = accepted
-        self.presented: HostKey | None = None
-
-    def validate_host_public_key(
-        self, host: str, addr: str, port: int, key: asyncssh.SSHKey
-    ) -> bool:
-        """Record an unknown host key, and return whether the user has accepted it."""
-        self.presented = HostKey(host, port, key)
-        return self.accepted is not None and key == self.accepted.key
+def _read_configuration(destination: Destination) -> dict[str, str]:
+    """Return the settings that ssh would use, by their lowercase names."""
+    try:
+        command = build_command(destination, "-G")
+        result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    except FileNotFoundError:
+        raise OperationError("'ssh' not found; install OpenSSH's client") from None
+    lines = result.stdout.decode(errors="replace").splitlines()
+    return {name: value for name, _, value in (line.partition(" ") for line in lines)}
 
 
-# ---------------------------------------------------------------------------------------- login
+def resolve_ipv4(destination: Destination) -> str:
+    """Return the IPv4 address of the SSH server, or "" if it has none that resolves here."""
+    name = _read_configuration(destination).get("hostname", destination.host)
+    with contextlib.suppress(OSError, ValueError):
+        return str(ipaddress.IPv4Address(socket.gethostbyname(name)))
+    return ""
 
 
-@asynccontextmanager
-async def log_in(
-    address: Address, confirm: Callable[[str], bool], prompt: Callable[[str], str | None]
-) -> AsyncIterator[Host]:
-    """Log in to a machine and yield the connected host.
+@contextlib.asynccontextmanager
+async def log_in(destination: Destination, *, accept_new_key: bool) -> AsyncIterator[Host]:
+    """Log in to a machine. On a terminal, ssh prompts as usual, and prints its own errors.
 
     Args:
-        address: The machine to log in to.
-        confirm: Asks the user whether to trust an unknown host key.
-        prompt: Prompts for a password. Returns None if there is no terminal.
+        destination: The machine to log in to.
+        accept_new_key: Trust an unknown host key. A changed key is rejected in any case.
 
     Raises:
         OperationError: The connection, host key verification or authentication failed.
     """
-    arguments = _arguments(address)
-    accepted: HostKey | None = None
-    attempts = 0
-    while True:
-        client = _Client(accepted)
+    is_interactive = sys.stdin is not None and sys.stdin.isatty()
+    settings = [f"ConnectTimeout={CONNECT_DEADLINE_S}", "RemoteCommand=none"]
+    if accept_new_key or _read_configuration(destination).get("stricthostkeychecking") == "false":
+        settings.append("StrictHostKeyChecking=accept-new")
+    if not is_interactive:
+        settings.append("BatchMode=yes")
+    command = build_command(destination, "-T", *(f"-o{setting}" for setting in settings))
+    # A shared connection outlives this process, and could keep a pipe open.
+    with tempfile.TemporaryFile() as errors:
         try:
-            connection = await _connect(address, arguments, client)
-            break
-        except asyncssh.HostKeyNotVerifiable as error:
-            if client.presented is not None and accepted is None:
-                _check_key_unchanged(arguments, client.presented)
-            if "server_host_key_algs" not in arguments:
-                # Request the key type that ssh displays and users publish, rather than a
-                # certificate.
-                arguments["server_host_key_algs"] = "^ssh-ed25519"
-                continue
-            if client.presented is None or accepted is not None:
-                raise OperationError(
-                    f"{address.host}: {error.reason}; connect once with 'ssh' first",
-                    ErrorKind.REFUSED,
-                ) from None
-            accepted = client.presented
-            if not confirm(
-                f"the {_key_type(accepted.key)} key fingerprint of {address.host} is "
-                f"{_fingerprint(accepted)}"
-            ):
-                raise OperationError(
-                    f"{address.host}: host key not accepted", ErrorKind.REFUSED
-                ) from None
-        except asyncssh.PermissionDenied:
-            # Typing can take longer than the connection timeout, so reconnect afterward.
-            password = (
-                None if attempts == PASSWORD_ATTEMPTS else prompt(f"Password for {address}: ")
+            process = await asyncio.create_subprocess_exec(
+                *command,
+                "sh",
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=None if is_interactive else errors,
             )
-            if password is None:
-                method = "every password" if attempts else "every key"
-                no_terminal = (
-                    "" if attempts else ", and there is no terminal to prompt for a password"
-                )
-                raise OperationError(
-                    f"{address.host} rejected {method} for "
-                    f"{address.user or 'the current user'}{no_terminal}; specify a key with "
-                    "--identity-file, or add a passphrase-protected key to your agent: ssh-add "
-                    "FILE",
-                    ErrorKind.REFUSED,
-                ) from None
-            attempts += 1
-            arguments["password"] = password
-    async with connection:
-        if accepted is not None:
-            _add_known_host(arguments, accepted)
-        yield Host(address.host, connection, prompt)
+        except FileNotFoundError:
+            raise OperationError("'ssh' not found; install OpenSSH's client") from None
+        try:
+            host = Host(destination, process)
+            try:
+                await host.run_as_user(":", timeout_s=LOGIN_DEADLINE_S)
+            except OperationError:
+                raise _describe_login_failure(destination, errors) from None
+            yield host
+        finally:
+            assert process.stdin is not None
+            process.stdin.close()
+            with contextlib.suppress(ProcessLookupError):
+                process.terminate()
+            await process.wait()
 
 
-def _arguments(address: Address) -> dict[str, Any]:
-    overrides = {"username": address.user, "port": address.port, "client_keys": address.key}
-    return {
-        "host": address.host,
-        # Skip passphrase-protected keys, which may be available from the agent.
-        "ignore_encrypted": True,
-        "connect_timeout": CONNECT_DEADLINE_S,
-        "keepalive_interval": KEEPALIVE_S,
-        **{name: value for name, value in overrides.items() if value is not None},
-    }
-
-
-async def _connect(
-    address: Address, arguments: dict[str, Any], client: _Client
-) -> asyncssh.SSHClientConnection:
-    """Open a connection.
-
-    HostKeyNotVerifiable and PermissionDenied are propagated. Other failures raise OperationError.
-    """
-    try:
-        return await asyncssh.connect(**arguments, client_factory=lambda: client)
-    except (asyncssh.HostKeyNotVerifiable, asyncssh.PermissionDenied):
-        raise
-    except (asyncssh.KeyImportError, asyncssh.ConfigParseError) as error:
-        raise OperationError(
-            f"{address.key or '~/.ssh/config'}: {error}", ErrorKind.INVALID
-        ) from None
-    except (asyncssh.Error, OSError, TimeoutError) as error:
-        reason = getattr(error, "strerror", None) or str(error) or "no response"
-        raise OperationError(
-            f"cannot connect to {address.host} over SSH: {reason}", ErrorKind.UNREACHABLE
-        ) from None
-
-
-# ------------------------------------------------------------------------------------ host keys
-
-
-def _key_type(key: asyncssh.SSHKey) -> str:
-    return key.algorithm.decode().removeprefix("ssh-").split("-")[0].upper()
-
-
-def _fingerprint(host_key: HostKey) -> str:
-    return str(host_key.key.get_fingerprint())
-
-
-def _known_hosts(arguments: dict[str, Any]) -> list[str]:
-    """Return the known_hosts files that asyncssh reads. New keys are added to the first."""
-    configured = asyncssh.SSHClientConnectionOptions(**arguments).known_hosts
-    if isinstance(configured, list) and configured:
-        return [str(path) for path in configured]
-    return [str(Path.home() / ".ssh/known_hosts")]
-
-
-def _check_key_unchanged(arguments: dict[str, Any], host_key: HostKey) -> None:
-    """Raise OperationError if known_hosts has a different key for this machine."""
-    files = [name for name in _known_hosts(arguments) if os.access(name, os.R_OK)]
-    port = None if host_key.port == asyncssh.DEFAULT_PORT else host_key.port
-    # Match by name only, because an address can be reused for another machine.
-    if files and asyncssh.match_known_hosts(files, host_key.host, "", port)[0]:
-        raise OperationError(
-            f"the host key of {host_key.host} does not match the one in {files[0]}; this may be an "
-            "attack. If the machine was reinstalled, remove the old key: ssh-keygen -R "
-            f"'{_known_hosts_name(host_key)}'",
-            ErrorKind.REFUSED,
+def _describe_login_failure(destination: Destination, errors: IO[bytes]) -> OperationError:
+    errors.seek(0)
+    text, host = errors.read().decode(errors="replace"), destination.host
+    lines = _list_lines(text)
+    if "IDENTIFICATION HAS CHANGED" in text:
+        removal = next((line for line in lines if line.startswith("ssh-keygen")), "ssh-keygen -R")
+        problem = (
+            f"the host key of {host} has changed, which may be an attack; if the machine was "
+            f"reinstalled, remove the old key: {removal}"
         )
+    elif "Host key verification failed" in text:
+        problem = (
+            f"the host key of {host} is unknown; run this command in a terminal to verify the key, "
+            "or trust it with --yes"
+        )
+    elif "Permission denied" in text:
+        problem = (
+            f"{host} rejected every key for {destination.user or 'the current user'}, and there is "
+            "no terminal to prompt for a password; specify a key with --identity-file, or add it "
+            "to your agent: ssh-add FILE"
+        )
+    else:
+        reason = lines[-1] if lines else f"check that 'ssh {destination}' opens a shell"
+        message = f"cannot connect to {host} over SSH: {reason}"
+        return OperationError(message, ErrorKind.UNREACHABLE)
+    return OperationError(problem, ErrorKind.REFUSED)
 
 
-def _known_hosts_name(host_key: HostKey) -> str:
-    if host_key.port == asyncssh.DEFAULT_PORT:
-        return host_key.host
-    return f"[{host_key.host}]:{host_key.port}"
+class Result(NamedTuple):
+    """The exit code and the output of a remote command."""
 
-
-def _add_known_host(arguments: dict[str, Any], host_key: HostKey) -> None:
-    path = Path(_known_hosts(arguments)[0]).expanduser()
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    content = path.read_bytes() if path.exists() else b""
-    separator = "" if content.endswith(b"\n") or not content else "\n"
-    key = host_key.key.export_public_key("openssh").decode().split()
-    with path.open("a") as file:
-        file.write(f"{separator}{_known_hosts_name(host_key)} {key[0]} {key[1]}\n")
-
-
-# ------------------------------------------------------------------------------------- commands
+    code: int
+    stdout: bytes
+    stderr: str
 
 
 class Host:
-    """A machine with an open SSH connection."""
+    """A machine with an open SSH session, which runs one script at a time."""
 
-    def __init__(
-        self,
-        name: str,
-        connection: asyncssh.SSHClientConnection,
-        prompt: Callable[[str], str | None],
-    ) -> None:
-        self.name = name
-        self._connection = connection
-        self._prompt = prompt
+    def __init__(self, destination: Destination, process: asyncio.subprocess.Process) -> None:
+        self.destination, self.name = destination, destination.host
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._stdin, self._stdout = process.stdin, process.stdout
+        self._marker = secrets.token_hex(16)
+        self._received = bytearray()
         # Prefixes for the command line and the input of commands that run as root.
         self._sudo: tuple[str, ...] = ()
         self._password = b""
 
-    async def become_root(self, uid: int) -> None:
+    async def become_root(self, uid: int, prompt: PasswordPrompt) -> None:
         """Set up sudo for later commands, unless the login user is root.
 
         Raises:
             OperationError: The user cannot run commands with sudo.
         """
-        if uid == 0:
+        if uid == 0 or self._sudo:
             return
         # sudo may allow only some commands without a password, so test with the form used later.
         noop = ("sh", "-c", ":")
-        sudo = ("env", "LC_ALL=C", "sudo")
+        sudo = ("env", "LC_ALL=C", "sudo", "-H", "-k")
         self._sudo = (*sudo, "-n", "--")
-        code, _, stderr = await self._run((*self._sudo, *noop), b"", SUDO_DEADLINE_S)
-        if code == 0:
-            return
+        result = await self._call((*self._sudo, *noop), b"", SUDO_DEADLINE_S)
         hint = "log in as root, or allow this user to run all commands with sudo"
-        if "password" not in stderr:
-            raise OperationError(
-                f"{self.name}: {_last_lines(stderr) or 'no sudo'}; {hint}", ErrorKind.REFUSED
-            )
-        password = self._prompt(f"Password for sudo on {self.name}: ")
-        if password is None:
-            raise OperationError(
-                f"{self.name}: sudo requires a password, but there is no terminal to prompt for "
-                f"it; {hint} without a password",
-                ErrorKind.REFUSED,
-            )
-        # Test the password with no further input, because sudo would read that as another attempt.
-        # With -k, sudo always consumes the password, so it never reaches the command.
-        self._sudo = (*sudo, "-k", "-S", "-p", "", "--")
-        self._password = f"{password}\n".encode()
-        code, _, stderr = await self._run((*self._sudo, *noop), self._password, SUDO_DEADLINE_S)
-        if code:
-            raise OperationError(f"{self.name}: {_last_lines(stderr)}; {hint}", ErrorKind.REFUSED)
+        if result.code and re.search("password|authentication", result.stderr):
+            password = prompt(f"Password for sudo on {self.name}: ")
+            if password is None:
+                raise OperationError(
+                    f"{self.name}: sudo requires a password, but there is no terminal to prompt "
+                    f"for it; {hint} without a password",
+                    ErrorKind.REFUSED,
+                )
+            # Test the password with no further input, which sudo would read as another attempt.
+            # With -k, sudo always consumes the password, so it never reaches the command.
+            self._sudo = (*sudo, "-S", "-p", "", "--")
+            self._password = f"{password}\n".encode()
+            result = await self._call((*self._sudo, *noop), self._password, SUDO_DEADLINE_S)
+        if result.code:
+            reason = "".join(_list_lines(result.stderr)[-1:]) or "no sudo"
+            raise OperationError(f"{self.name}: {reason}; {hint}", ErrorKind.REFUSED)
 
-    async def run_as_user(self, script: str, *args: str, timeout_s: float) -> str:
-        """Run a shell script as the login user and return its output.
+    async def run_as_user(self, script: str, *args: str, timeout_s: float) -> Result:
+        """Run a shell script as the login user.
 
         Raises:
             OperationError: The script failed or timed out, or the connection was lost.
         """
-        return await self._run_script((), script, args, b"", timeout_s)
+        return self._check(await self._call(("sh", "-c", script, "skep", *args), b"", timeout_s))
 
-    async def run(self, script: str, *args: str, data: bytes = b"", timeout_s: float) -> str:
-        """Run a shell script as root, with `data` on stdin, and return its output.
+    async def run(self, script: str, *args: str, data: bytes = b"", timeout_s: float) -> Result:
+        """Run a shell script as root, with `data` on stdin. Arguments must not be secret.
 
         Raises:
             OperationError: The script failed or timed out, or the connection was lost.
         """
-        return await self._run_script(self._sudo, script, args, self._password + data, timeout_s)
+        command = (*self._sudo, "sh", "-c", f"PATH=$PATH:/usr/sbin:/sbin\n{script}", "skep", *args)
+        return self._check(await self._call(command, self._password + data, timeout_s))
 
-    async def _run_script(
-        self,
-        prefix: tuple[str, ...],
-        script: str,
-        args: tuple[str, ...],
-        data: bytes,
-        timeout_s: float,
-    ) -> str:
-        command = (*prefix, "sh", "-c", script, "skep", *args)
-        code, stdout, stderr = await self._run(command, data, timeout_s)
-        if code:
-            reason = (
-                _last_lines(stderr, LINES_SHOWN)
-                or _last_lines(stdout, LINES_SHOWN)
-                or f"exit code {code}"
-            )
-            raise OperationError(f"{self.name}: {reason}")
-        return stdout
+    def _check(self, result: Result) -> Result:
+        """Raise OperationError if a command failed, with its last words."""
+        if not result.code:
+            return result
+        lines = _list_lines(result.stderr) or _list_lines(result.stdout.decode(errors="replace"))
+        prefix = "skep: error: "
+        if own := [line.removeprefix(prefix) for line in lines if line.startswith(prefix)]:
+            first, *others = (f"{self.name}: {line}" for line in own)
+            raise OperationError(first, others=tuple(others))
+        *log, reason = lines[-LINES_SHOWN:] or [f"exit code {result.code}"]
+        block = "".join(f"\n    {line}" for line in log)
+        raise OperationError(f"{self.name}: {reason}" + (block and f"\n{block}"))
 
-    async def _run(
-        self, command: tuple[str, ...], data: bytes, timeout_s: float
-    ) -> tuple[int, str, str]:
-        source = {"input": data} if data else {"stdin": asyncssh.DEVNULL}
+    async def _call(self, command: tuple[str, ...], data: bytes, timeout_s: float) -> Result:
+        request = _REQUEST.format(marker=self._marker, size=len(data), command=shlex.join(command))
         try:
-            result = await self._connection.run(
-                shlex.join(command), encoding=None, timeout=timeout_s, **source
-            )
-        except asyncssh.TimeoutError:
+            async with asyncio.timeout(timeout_s):
+                self._stdin.write(request.encode())
+                await self._read_section()
+                self._stdin.write(data)
+                stdout, status = await self._read_section(), await self._read_section()
+        except TimeoutError:
             raise OperationError(
                 f"command on {self.name} timed out after {timeout_s:g} s; check the machine, then "
                 "try again",
                 ErrorKind.TIMED_OUT,
             ) from None
-        except (asyncssh.Error, OSError) as error:
-            raise OperationError(
-                f"the connection to {self.name} was lost ({error}); try again",
-                ErrorKind.UNREACHABLE,
-            ) from None
-        stdout, stderr = (
-            stream.decode(errors="replace") if isinstance(stream, bytes) else ""
-            for stream in (result.stdout, result.stderr)
-        )
-        return -1 if result.returncode is None else result.returncode, stdout, stderr
+        code, _, stderr = status.decode(errors="replace").partition(" ")
+        return Result(int(code), stdout, stderr)
+
+    async def _read_section(self) -> bytes:
+        """Return the output before the next marker."""
+        marker, start = f"{self._marker}\n".encode(), 0
+        while (end := self._received.find(marker, start)) < 0:
+            start = max(0, len(self._received) - len(marker))
+            if not (chunk := await self._stdout.read(_CHUNK_BYTES)):
+                raise OperationError(
+                    f"the connection to {self.name} was lost; run the command again to resume",
+                    ErrorKind.UNREACHABLE,
+                )
+            self._received += chunk
+        section = bytes(self._received[:end])
+        del self._received[: end + len(marker)]
+        return section
 
 
-def _last_lines(text: str, count: int = 1) -> str:
-    """Return the last `count` non-empty lines, joined by spaces."""
-    lines = [line.strip() for line in text.splitlines() if line.strip()]
-    return " ".join(lines[-count:]).removeprefix("skep: error: ")
+def _list_lines(text: str) -> list[str]:
+    return [printable(line.strip()) for line in text.splitlines() if line.strip()]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import socket
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -147,9 +148,8 @@ def test_certificates_are_verified(server: GitServer, tmp_path: Path) -> None:
 
 def test_host_key_is_reported_and_pinned(tmp_path: Path) -> None:
     machine = sshd.SshServer(tmp_path)
-    actual, other = (
-        key.export_public_key().decode().strip() for key in (machine.host_key, sshd.new_key())
-    )
+    actual, other = machine.host_key, sshd.write_key(tmp_path / "other")
+    listing = subprocess.check_output(("ssh-keygen", "-lf", tmp_path / "host.pub"), text=True)
     with machine.running():
         url = f"ssh://{sshd.USER}@127.0.0.1:{machine.port}/shop"
         for pinned in ("", actual):
@@ -160,8 +160,8 @@ def test_host_key_is_reported_and_pinned(tmp_path: Path) -> None:
         credentials = GitCredentials(ssh_key=machine.key.read_text())
         remote = replace(remote, spec=GitSpec(url=url, host_key=other), credentials=credentials)
         head = read_in_process(remote).head
-    assert f"has changed to {machine.host_key.get_fingerprint()}" in head.error
-    assert (head.host_key, machine.commands) == ("", [])
+    assert f"has changed to {listing.split()[1]}" in head.error
+    assert (head.host_key, machine.logins) == ("", [])
 
 
 @pytest.mark.slow
