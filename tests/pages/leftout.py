@@ -8,6 +8,7 @@ GLUSTER = "requires GlusterFS on three machines: tests/e2e/machines/test_storage
 INSTALLS = "`make test SUITE=install` installs, upgrades and removes packages"
 MOVES = "depends on where the volume is: tests/backups/test_moves.py runs these commands"
 JOINS = "the tutorial test does the same on three machines"
+SERVERS = "tests/pages/test_first_site.py runs these commands on new servers"
 KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and wg may be missing"
 SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
 UNKNOWN_COPY = "requires an engine on each node: tests/compose/test_existing_volumes.py has them"
@@ -23,7 +24,9 @@ LEFT_OUT = {
     ("index.md", "file 1"): EXAMPLE,
     ("placement.md", "services:*"): EXAMPLE,
     ("README.md", "make *"): SOURCE,
-    ("README.md", "apt install *"): JOINS,
+    ("README.md", "skep init *"): SERVERS,
+    ("README.md", "skep node add *"): SERVERS,
+    ("README.md", "skep up"): SERVERS,
     ("testing.md", "*"): SOURCE,
     ("releasing.md", "make test *"): "runs every test, including the tests of these pages",
     ("releasing.md", "make release *"): "`make test SUITE=release` runs it without a key",

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.pages import text
+from tests.pages.laptop import LAPTOP, TUTORIAL_NAMES, authorize_laptop
 from tests.pages.player import Scene
 from tests.pages.reader import Reader, take_through
 from tests.support import exposure
@@ -31,10 +32,6 @@ SETTLED_S = 300.0
 USAGE = 2
 SSH = parse_ports("22/tcp")
 MARKER = "confidential-customer-record"
-TUTORIAL = Scene(
-    names={"apt-get install": INSTALL, "server2 server3": "m2 m3", "192.0.2.10": IPV4["m1"]},
-    elsewhere={"apt-get install *": SERVERS, "skep join *": SERVERS[1:]},
-)
 # The constraints make the services talk to each other across nodes.
 COMPOSE = f"""
 name: shop
@@ -144,9 +141,10 @@ class Internet:
 
 @pytest.fixture
 def internet(machines: None, tmp_path: Path) -> Iterator[Internet]:
-    clean(*SERVERS)
+    clean(*SERVERS, LAPTOP)
+    authorize_laptop(*SERVERS)
     with contextlib.ExitStack() as stack:
-        stack.callback(replace_machines, *SERVERS)
+        stack.callback(replace_machines, *SERVERS, LAPTOP)
         prefix = f"skt-{secrets.token_hex(4)}"
         stack.callback((switch := Switch(prefix, "internet")).remove)
         stack.callback((client := Host(prefix, "client")).remove)
@@ -173,6 +171,12 @@ def list_public_ports() -> set[Port]:
     """Return the ports that the checklist lists as open to everyone."""
     message = read_checklist("ports")["message"]
     return parse_ports(message.partition("open on a public address: ")[2].partition(";")[0])
+
+
+def create_cluster(init: str = "skep init") -> None:
+    """Follow the tutorial. The laptop logs in through the servers' other interfaces."""
+    steps = take_through(text.read(ROOT / "docs/getting-started/tutorial.md"), "skep ingress")
+    Reader(Scene(names={**TUTORIAL_NAMES, "skep init": init})).play(steps, LAPTOP)
 
 
 def deploy() -> None:
@@ -238,8 +242,7 @@ def check_ports(internet: Internet) -> set[Port]:
 def test_only_listed_ports_respond_and_no_data_is_readable(
     internet: Internet, tmp_path: Path
 ) -> None:
-    tutorial = text.read(ROOT / "docs/getting-started/tutorial.md")
-    Reader(TUTORIAL).play(take_through(tutorial, "skep ingress enable"))
+    create_cluster()
     with internet.capture(capture := tmp_path / "nodes.pcap"):
         deploy()
         exchange_marker(internet)
@@ -260,3 +263,19 @@ def test_only_listed_ports_respond_and_no_data_is_readable(
     assert (5432, "tcp") not in listed
     eventually(lambda: set().union(*internet.scan(candidates).values()) == listed, SETTLED_S)
     assert read_checklist("ports")["result"] == "passed"
+
+
+@pytest.mark.timeout(3000)
+def test_mesh_behind_ufw_admits_only_nodes(internet: Internet) -> None:
+    for name in SERVERS:
+        inside(name, "sh", "-ec", f"{INSTALL} ufw; ufw allow 22/tcp; ufw --force enable")
+    create_cluster("skep init --storage")
+    deploy()
+    skep("network", "doctor")
+    assert read_checklist("encryption")["result"] == "passed"
+    write = "redis-cli -h cache ping >/uploads/reply; sync /uploads/reply"
+    skep("exec", "shop_api", "sh", "-ec", write)
+    for address in IPV4.values():
+        assert eventually(partial(internet.download, address, 80, "/reply"), SETTLED_S) == "PONG\n"
+    control = parse_ports("7410-7418,24007/tcp")
+    assert not set().union(*internet.scan(control).values())

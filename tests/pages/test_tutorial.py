@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.pages import text
+from tests.pages.laptop import LAPTOP, TUTORIAL_NAMES, authorize_laptop
 from tests.pages.player import Scene
 from tests.pages.reader import Reader, take_through
 from tests.pages.shell import KeyInput
@@ -64,7 +65,7 @@ def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
         names={
             "s3:https://s3.example.org/backups": s3.url(),
             "apt-get install": INSTALL,
-            "server2 server3": "m2 m3",
+            **TUTORIAL_NAMES,
             "192.0.2.10": ADDRESSES["m1"],
             "letsencrypt": f"{directory} --ca-file authority.pem",
         },
@@ -83,13 +84,14 @@ def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
 
 @pytest.fixture
 def s3(machines: None, tmp_path: Path) -> Iterator[S3Server]:
-    clean(*SERVERS)
+    clean(*SERVERS, LAPTOP)
+    authorize_laptop(*SERVERS)
     with s3_server(tmp_path / "s3", HOST_ADDRESS, policies=True) as server:
         yield server
     for name in SERVERS:
         journal = inside(name, "journalctl", "--unit=skep-*", check=False)
         (tmp_path / f"{name}.log").write_text(journal)
-    replace_machines(*SERVERS)
+    replace_machines(*SERVERS, LAPTOP)
 
 
 @pytest.mark.skipif(not IS_INSTALLED, reason=SKIP_REASON)
@@ -102,14 +104,14 @@ def test_tutorial_and_disaster_recovery(s3: S3Server, tmp_path: Path) -> None:
         root.write_text(authority.root)
         site = Site(root)
         reader = Reader(scene(authority.directory, authority.own_root.read_text(), s3))
-        reader.play(take_through(tutorial, "skep up"))
+        reader.play(take_through(tutorial, "skep up"), LAPTOP)
         site.wait_until_serving(*SERVERS)
         sign_up(site)
-        reader.play(take_through(tutorial, "skep rollback"))
+        reader.play(take_through(tutorial, "skep rollback"), LAPTOP)
         turn_off_each_server(site)
     # From here on there is no CA, so HTTPS works only if the certificate is restored.
     inside("m1", "sh", "-ec", EXTRAS)
-    reader.play(take_through(tutorial, "skep backup ls"))
+    reader.play(take_through(tutorial, "skep backup ls"), LAPTOP)
     follow_repository(reader, tutorial, site, tmp_path / "gitea")
     key = inside("m1", "skep", "backup", "key").strip()
     old_token = inside("m1", "skep", "join-token", "worker", "-q").strip()
@@ -149,7 +151,7 @@ def create_repository(site: Site, name: str) -> None:
 
 def follow_repository(reader: Reader, steps: list[text.Step], site: Site, root: Path) -> None:
     """Follow a repository on this host, and wait until a poll has deployed a push."""
-    compose = inside("m1", "cat", f"{PAGES_DIR}/compose.yaml")
+    compose = inside(LAPTOP, "cat", f"{PAGES_DIR}/compose.yaml")
     with gitea(root, HOST_ADDRESS) as server:
         repository = server.create_repository("infra", private=False)
         repository.commit({"compose.yaml": compose})
@@ -158,14 +160,14 @@ def follow_repository(reader: Reader, steps: list[text.Step], site: Site, root: 
             names={REPOSITORY: f"{repository.https_url} --ca-file git-ca.pem"},
             inputs={"skep stack follow *": (KeyInput("every later one?", "y\n"),)},
         )
-        Reader(scene).play(take_through(steps, "skep stack follow"))
+        Reader(scene).play(take_through(steps, "skep stack follow"), LAPTOP)
         setting = "      GITEA__ui.meta__AUTHOR: pushed-author\n      GITEA__server__"
         commit = repository.commit(
             {"compose.yaml": compose.replace("      GITEA__server__", setting)}
         )
         eventually(lambda: "pushed-author" in site.request("m1", "/"), LOST_S, "the push")
         eventually(lambda: commit[:7] in inside("m1", "skep", "stack", "ls"), LOST_S, commit)
-        reader.play(steps)
+        reader.play(steps, LAPTOP)
 
 
 def check_data(site: Site, server: str) -> None:
@@ -190,7 +192,7 @@ def turn_off(site: Site, server: str, service: str) -> None:
     survivors = [name for name in SERVERS if name != server]
 
     def ask(*words: str) -> str:
-        return inside(survivors[0], "skep", *words, check=False)
+        return inside(LAPTOP, "skep", *words, check=False)
 
     subprocess.run((PROGRAM, "off", server), check=True, timeout=LOST_S)
     try:

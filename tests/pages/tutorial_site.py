@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support.local_cluster import eventually
-from tests.support.testmachines import ADDRESSES
+from tests.support.testmachines import ADDRESSES, BARE_ADDRESSES
 
 NAME = "git.example.org"
 # A machine may be slowed down by the other machines' containers.
@@ -22,7 +22,7 @@ class Site:
 
     def request(self, server: str, path: str, *options: str) -> str:
         """Return the response body, or "" if the request or certificate validation fails."""
-        at = f"{NAME}:443:{ADDRESSES[server]}"
+        at = f"{NAME}:443:{(ADDRESSES | BARE_ADDRESSES)[server]}"
         curl = ("curl", "-sSf", "--max-time", "10", "--cacert", str(self._root), "--resolve", at)
         command = (*curl, *options, f"https://{NAME}{path}")
         # Errors go to the test's report.

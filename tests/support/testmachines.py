@@ -31,6 +31,7 @@ ADDRESSES = {
     name: f"172.31.77.{number}"
     for name, number in {"m1": 11, "m2": 12, "m3": 13, "w1": 21, "w2": 22}.items()
 }
+BARE_ADDRESSES = {"s1": "172.31.77.31", "s2": "172.31.77.32"}
 PORT, PRIVATE_PORT = 5000, 5001
 # Credentials for the private registry, which has only the reader's images.
 LOGIN = {"ci": "a-token"}
@@ -78,6 +79,13 @@ def replace_machines(*names: str) -> None:
         subprocess.run((PROGRAM, "replace", name), check=True, timeout=BOOT_S)
         _configure_mirror(name)
         inside(name, "install", "-D", "/root/skep.deb", f"{PAGES_DIR}/skep_0_amd64.deb")
+
+
+def boot_bare(*names: str) -> None:
+    """Boot new machines without Python, Docker or Skep. A later engine will use the mirror."""
+    for name in names:
+        subprocess.run((PROGRAM, "bare", name), check=True, timeout=BOOT_S)
+        _write_engine_config(name)
 
 
 @contextlib.contextmanager
@@ -167,6 +175,11 @@ def registries() -> Iterator[None]:
 
 def _configure_mirror(name: str) -> None:
     """Configure a machine's engine to pull images through the Docker Hub mirror."""
+    _write_engine_config(name)
+    inside(name, "systemctl", "restart", "docker")
+
+
+def _write_engine_config(name: str) -> None:
     config = {
         "registry-mirrors": [f"http://{HOST_ADDRESS}:{PORT}"],
         "insecure-registries": [f"{HOST_ADDRESS}:{PRIVATE_PORT}"],
@@ -174,7 +187,6 @@ def _configure_mirror(name: str) -> None:
     }
     script = f"mkdir -p /etc/docker; echo '{json.dumps(config)}' >/etc/docker/daemon.json"
     inside(name, "sh", "-c", script)
-    inside(name, "systemctl", "restart", "docker")
 
 
 if __name__ == "__main__":
