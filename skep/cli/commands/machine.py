@@ -27,7 +27,7 @@ from skep.domain.address import is_plain_ip, parse_address
 from skep.domain.checks.service import check_address_pools
 from skep.domain.cluster_name import check_cluster_name
 from skep.domain.mesh import MeshLocation
-from skep.domain.messages.joining import parse_token
+from skep.domain.messages.joining import GetJoinTokenResponse, parse_token
 from skep.domain.public_ports import list_public_sockets
 from skep.domain.rows.nodes import Availability, Node, NodeRole, OverlayPorts
 from skep.errors import CallError, Code, Rejected
@@ -87,11 +87,7 @@ def init(options: InitOptions) -> None:
             f"Cluster initialized: {node.name} ({_ip(node)}) is now a manager, and also runs tasks."
         )
         if not options.quiet:
-            print("\nTo add a worker, install Skep on it and run:\n")
-            print(f"    skep join {token.token} {_ip(node)}\n")
-            if token.expires_at_ns is not None:
-                print("The token expires; to get a current one, run 'skep join-token worker'.")
-            print("To add a manager, run 'skep join-token manager' and follow the instructions.")
+            _print_join_command(token, _ip(node))
         if options.storage:
             output.note(SHARED_TRUST)
             await cluster.volumes.enable_shared()
@@ -100,6 +96,14 @@ def init(options: InitOptions) -> None:
         await cluster_restore.follow_if_restored(cluster, restored)
 
     _run_as_manager(machine, script)
+
+
+def _print_join_command(token: GetJoinTokenResponse, address: str) -> None:
+    print("\nTo add a worker, install Skep on it and run:\n")
+    print(f"    skep join {token.token} {address}\n")
+    if token.expires_at_ns is not None:
+        print("The token expires; to get a current one, run 'skep join-token worker'.")
+    print("To add a manager, run 'skep join-token manager' and follow the instructions.")
 
 
 def _check_settings(machine: Layout, options: InitOptions) -> None:
