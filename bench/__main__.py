@@ -27,6 +27,7 @@ NAMES = (
     *("store", "storage", "steady", "swarm", "swarm.growth", "swarm.mass_loss"),
     *("net", "paths", "mesh", "changes", "dns", "ingress", "canary", "sleep"),
     *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "logs", "ui"),
+    "ssh",
 )
 
 
