@@ -19,6 +19,7 @@ COMMON = (
     *("dockerd", "docker-compose", "debootstrap", "ip", "nft"),
     *("busybox", "tini"),  # Test images are built from them.
     "wireguard-go",  # Encrypts networks on kernels without WireGuard.
+    "sshd",  # Contexts that reach their managers over SSH.
     "strace",  # Verifies that managers sync before they respond.
     *("pebble", "glusterd", "restic", "rsync"),  # Certificates, shared volumes, backups and moves.
     *("wrk", "iperf3", "nginx", "wg"),  # Benchmarks.

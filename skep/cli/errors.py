@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.errors import ErrorKind, Locked, OperationError, Rejected, relabel_field
+from skep.errors import LOGIN_FAILED, ErrorKind, Locked, OperationError, Rejected, relabel_field
 
 
 class Exit(enum.IntEnum):
@@ -124,4 +124,6 @@ def _with_hint(text: str, error: BaseException) -> str:
     if isinstance(error, errors.Unavailable) and error.reachable and not error.unreachable:
         # All managers are running but cannot serve requests, for example because of full disks.
         hint = "check the managers with 'skep cluster status'"
+    if isinstance(error, errors.Unavailable) and LOGIN_FAILED in error.details:
+        return text
     return f"{text}; {hint}" if hint else text

@@ -280,6 +280,13 @@ class Caller:
         """The address of the manager that receives the next attempt."""
         return self.addresses[self._index]
 
+    @property
+    def current_host(self) -> str:
+        """The host that this machine connects to in order to reach the current manager."""
+        if ssh.is_address(self.current):
+            return ssh.parse_address(self.current).destination.host
+        return self.current.rpartition(":")[0].strip("[]")
+
 
 class ResourceClient:
     """Base class for the per-resource clients, such as `Services` and `Nodes`."""
@@ -380,7 +387,9 @@ class _Attempts:
             for at, error in errors.items()
         )
         if not answered:
-            return Unavailable(f"cannot reach a manager: {message}")
+            is_locked_out = all(LOGIN_FAILED in error.details for error in errors.values())
+            details = {LOGIN_FAILED: "true"} if is_locked_out else {}
+            return Unavailable(f"cannot reach a manager: {message}", details)
         unreachable = ",".join(_unreachable(self._caller.addresses, errors))
         details = {"answered": answered[0], "unreachable": unreachable}
         return Unavailable(message, errors[answered[0]].details | details)

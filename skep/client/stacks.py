@@ -890,12 +890,11 @@ class Stacks(StackLifecycle):
         Raises:
             NotFound: The stack does not exist.
         """
-        host = self._caller.current.rpartition(":")[0].strip("[]")
         request = ListServicesRequest(
             stack=ref,
             allow_stale=allow_stale,
             include_stacks=True,
-            dialed_host=host,
+            dialed_host=self._caller.current_host,
             revision=revision,
         )
         response = await self._caller.call(

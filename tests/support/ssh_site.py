@@ -20,7 +20,7 @@ from typing import Any
 
 from skep import ssh
 from tests.support.commands import Commands
-from tests.support.local_cluster import LocalCluster, eventually, local_cluster
+from tests.support.local_cluster import LocalCluster, eventually, is_alive, local_cluster
 from tests.support.netns import Host, Switch
 from tests.topologies.lab.delay import SlowLink
 
@@ -76,6 +76,7 @@ class Laptop(Commands):
 
     def __init__(self, site: Site, host: Host, directory: Path, *, is_shared: bool) -> None:
         self.directory = directory
+        self.host = host
         self.ssh_config = directory / "ssh_config"
         self.ssh_config.write_text(_SSH_CONFIG.format(directory=directory))
         shutil.copy(site.directory / "key", directory)
@@ -115,10 +116,11 @@ class Laptop(Commands):
 
     def kill_ssh(self) -> None:
         """Kill the ssh processes, which leaves their sockets behind."""
-        for pid in self.list_ssh_processes():
+        pids = self.list_ssh_processes()
+        for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        eventually(lambda: not self.list_ssh_processes(), 10)
+        eventually(lambda: not any(map(is_alive, pids)), 10)
 
 
 def _enter(host: Host) -> tuple[str, ...]:
@@ -152,7 +154,7 @@ def run_site(directory: Path, servers: Host, managers: int) -> Iterator[Site]:
     os.makedirs("/run/sshd", exist_ok=True)
     prefix = _enter(servers)
     flags = ("--managers", str(managers), "--workers", "1")
-    command = (*prefix, "/usr/sbin/sshd", "-Df", config, "-E", directory / "sshd.log")
+    command = (*prefix, "/usr/sbin/sshd", "-Df", str(config), "-E", f"{directory}/sshd.log")
     with subprocess.Popen(command) as sshd:
         try:
             with local_cluster(directory / "home", *flags, stack=None, prefix=prefix) as cluster:

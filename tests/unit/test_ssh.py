@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.ssh import Destination, build_command, find_control_socket
+from skep.ssh import Destination, build_command, find_control_socket, format_address, parse_address
 
 SERVER = Destination("203.0.113.10", "root")
 
@@ -28,3 +28,28 @@ def test_connections_are_not_shared_in_a_directory_that_others_can_enter(sockets
     assert "-S" in build_command(SERVER)
     sockets.chmod(0o755)
     assert "-S" not in build_command(SERVER)
+
+
+@pytest.mark.parametrize(
+    ("destination", "control_address", "address"),
+    [
+        (Destination("prod"), "127.0.0.1:7410", "ssh://prod"),
+        (SERVER, "10.0.0.1:7410", "ssh://root@203.0.113.10?control=10.0.0.1:7410"),
+        (
+            Destination("2001:db8::1", "ada@example.org", 2222, "/keys/a, b&c"),
+            "[::1]:7410",
+            "ssh://ada@example.org@[2001:db8::1]:2222?control=[::1]:7410&key=/keys/a%2C%20b%26c",
+        ),
+    ],
+)
+def test_address_format(destination: Destination, control_address: str, address: str) -> None:
+    assert format_address(destination, control_address) == address
+    assert parse_address(address) == (destination, control_address)
+
+
+@pytest.mark.parametrize(
+    "rest", ["", "-v", "a b", "a;b@c", "a:0", "a:65536", "a/b", "a?b=c", "a?control=b", "a?key=b"]
+)
+def test_invalid_address_is_rejected(rest: str) -> None:
+    with pytest.raises(ValueError, match="invalid address"):
+        parse_address(f"ssh://{rest}")

@@ -189,14 +189,12 @@ async def _write(cluster: Cluster, path: Path, issued: IssuedIdentity, key: byte
         f"this file contains the credentials of {issued.identity.name}; transfer it securely, "
         f"then run on the target machine: skep context import {path.name}"
     )
-    if get_caller(cluster).uses_ssh:
-        destination, control_address = ssh.parse_address(
-            next(filter(ssh.is_address, get_caller(cluster).addresses))
+    if tunnels := [*map(ssh.parse_address, filter(ssh.is_address, get_caller(cluster).addresses))]:
+        addresses = ",".join(
+            ssh.format_address(destination._replace(user="USER", key=None), control_address)
+            for destination, control_address in tunnels
         )
-        address = ssh.format_address(destination._replace(user="USER", key=None), control_address)
-        output.note(
-            f"to connect over SSH, as you do, add: --managers-address {shlex.quote(address)}"
-        )
+        output.note(f"to connect over SSH, add: --managers-address {shlex.quote(addresses)}")
 
 
 def _day(at_s: float) -> str:

@@ -16,7 +16,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -109,6 +109,7 @@ class TunnelChannel:
         self._connecting: asyncio.Task[None] | None = None
         self._is_working = False
         self._is_silent = False
+        self._refusal = ""
         # The number of logins since the manager last responded.
         self._logins = 0
         self._next_login_at = -math.inf if log_in else math.inf
@@ -200,28 +201,36 @@ class TunnelChannel:
             self._is_working = False
             if error.code is Code.UNAVAILABLE:
                 self._is_silent |= self._clock.now() - started_at > SILENCE_S
-                self._raise_if_not_forwarded()
+                await self._raise_if_not_forwarded()
             raise
         self._record_response()
         return result
 
     def _record_response(self) -> None:
-        self._is_working, self._is_silent = True, False
+        self._is_working, self._is_silent, self._refusal = True, False, ""
         if self._logins:
             self._logins, self._next_login_at = 0, -math.inf
 
-    def _raise_if_not_forwarded(self) -> None:
-        """Raise the reason why the server did not forward a connection, if ssh logged one."""
+    async def _raise_if_not_forwarded(self) -> None:
+        """Raise the reason why the server does not forward connections, if ssh has logged one."""
+        # gRPC fails some calls without connecting again, so the reason must be remembered.
         if match := _OPEN_FAILED.search(self._forwarding.read_log()):
-            control = ssh.parse_address(self._address).control_address
-            reason, details = f"the server cannot connect to {control}: {match[1].strip()}", {}
-            if "prohibited" in reason:
-                reason = (
-                    f"the SSH server prohibits forwarding to {control}; check AllowTcpForwarding "
-                    "and PermitOpen in its sshd_config, and the key's options in authorized_keys"
-                )
-                details = {LOGIN_FAILED: "true"}
-            raise connection_error(Code.UNAVAILABLE, self._address, reason, details) from None
+            self._refusal = match[1].strip()
+        control = ssh.parse_address(self._address).control_address
+        if "prohibited" in self._refusal:
+            self._next_login_at = math.inf
+            self._failure = (
+                f"the SSH server prohibits forwarding to {control}; check AllowTcpForwarding and "
+                "PermitOpen in its sshd_config, and the key's options in authorized_keys"
+            )
+            # Corrected permissions apply only to a new connection.
+            await self._forwarding.discard()
+            raise self._create_error() from None
+        if self._refusal:
+            reason = f"the server finds no manager at {control} ({self._refusal})"
+            if control == ssh.DEFAULT_CONTROL_ADDRESS:
+                reason += "; if it listens elsewhere, append ?control=HOST:PORT to the address"
+            raise connection_error(Code.UNAVAILABLE, self._address, reason) from None
 
 
 class _SharedForwarding:
@@ -232,18 +241,18 @@ class _SharedForwarding:
         self._destination = tunnel.destination
         self._specification = f"{path}:{tunnel.control_address}"
         self._path = Path(path)
+        self._created_at_ns = 0
         self._clock = clock
         self._control_socket = ssh.find_control_socket(tunnel.destination)
         self._lock_path = Path(f"{self._control_socket}.lock")
         self._log = _Log(Path(f"{self._control_socket}.log"))
 
     def is_open(self) -> bool:
+        self._created_at_ns = self._read_creation_time()
         return _accepts_connections(str(self._path))
 
     async def open(self) -> None:
-        with self._lock_path.open("ab") as lock:
-            while not portability.try_lock(lock.fileno()):
-                await self._clock.sleep(POLL_INTERVAL_S)
+        async with self._lock():
             if self.is_open():
                 return
             if _accepts_connections(self._control_socket):
@@ -255,17 +264,34 @@ class _SharedForwarding:
             status, output = await self._control("forward", "-L", self._specification)
             if status != 0:
                 raise _LoginFailed(_format_output(output))
+            self._created_at_ns = self._read_creation_time()
 
     async def discard(self) -> None:
-        # Unlike "exit", this does not interrupt other commands that use the connection.
-        await self._control("stop")
-        self._path.unlink(missing_ok=True)
+        async with self._lock():
+            # Another command may have replaced the connection already.
+            if self._created_at_ns == self._read_creation_time():
+                # Unlike "exit", this does not interrupt other commands that use the connection.
+                await self._control("stop")
+                self._path.unlink(missing_ok=True)
 
     def read_log(self) -> str:
         return self._log.read()
 
     def close(self) -> None:
         pass
+
+    @contextlib.asynccontextmanager
+    async def _lock(self) -> AsyncIterator[None]:
+        with self._lock_path.open("ab") as file:
+            while not portability.try_lock(file.fileno()):
+                await self._clock.sleep(POLL_INTERVAL_S)
+            yield
+
+    def _read_creation_time(self) -> int:
+        try:
+            return self._path.stat().st_mtime_ns
+        except FileNotFoundError:
+            return 0
 
     async def _log_in(self) -> None:
         options = await _list_login_options(self._destination, self._clock)

@@ -10,6 +10,7 @@ import re
 import select
 import signal
 import subprocess
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from tests.support.ssh_site import HOSTS, Laptop, Site, create_network, run_site
 pytestmark = needs_namespaces()
 
 TICKER = ("sh", "-c", "i=0; while sleep 0.1; do echo tick $((i+=1)); done")
+WEB = ("python3", "-m", "http.server", "--bind", "{{.Task.Address}}", "8080")
 
 
 @pytest.fixture(scope="module")
@@ -34,6 +36,7 @@ def network() -> Iterator[tuple[Host, Host]]:
 def site(network: tuple[Host, Host], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with run_site(tmp_path_factory.mktemp("site"), network[0], managers=3) as site:
         site.cluster.skep("service", "create", "--name", "ticker", "--", *TICKER)
+        site.cluster.skep("service", "create", "--name", "web", "-p", "8080", "--", *WEB)
         yield site
 
 
@@ -84,6 +87,26 @@ def test_commands_work_through_every_manager(site: Site, laptop: Laptop, tmp_pat
         assert "Connection refused" in unreachable.communicate()[1]
 
 
+def test_web_ui_and_forwarded_port_survive_ssh(site: Site, laptop: Laptop) -> None:
+    def fetch(url: str, body: object = None, key: str = "") -> bytes:
+        headers = {"Origin": base, "Authorization": f"Bearer {key}"}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(url, data, headers)
+        return laptop.host.call(lambda: bytes(urllib.request.urlopen(request, timeout=30).read()))
+
+    with (
+        running(laptop, "ui", "--no-browser") as ui,
+        running(laptop, "port-forward", "web", "18080:8080") as forward,
+    ):
+        base, _, token = read_line(ui).strip().partition("/#login=")
+        key = json.loads(fetch(f"{base}/login", {"token": token}))["key"]
+        read_line(forward)
+        for _ in range(2):
+            assert b"ada" in fetch(f"{base}/ask/users", key=key)
+            assert fetch("http://127.0.0.1:18080/")
+            laptop.kill_ssh()
+
+
 @shared_only
 def test_concurrent_and_later_commands_share_one_login(site: Site, laptop: Laptop) -> None:
     before = site.count_connections()
@@ -112,6 +135,7 @@ def test_unshared_ssh_exits_with_the_command(laptop: Laptop, number: int) -> Non
     eventually(lambda: not laptop.list_ssh_processes(), 10)
 
 
+@pytest.mark.long
 def test_silent_server_is_left_for_good(site: Site, laptop: Laptop) -> None:
     with running(laptop, "service", "logs", "-f", "--tail", "1", "ticker") as process:
         first = int(read_line(process).split()[-1])
@@ -126,15 +150,18 @@ def test_only_tunnel_is_reopened(site: Site, laptop: Laptop) -> None:
     laptop.import_context(site, site.addresses[:1])
     with running(laptop, "service", "logs", "-f", "--tail", "1", "ticker") as process:
         read_line(process)
-        for pid in laptop.list_ssh_processes():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        before = site.count_connections()
+        laptop.kill_ssh()
+        eventually(lambda: site.count_connections() > before, 30, "a new login")
         for _ in range(20):
             read_line(process)
     # After sleep, a NAT gateway has forgotten the connection.
     port = re.findall(r"Accepted .* port (\d+)", (site.directory / "sshd.log").read_text())[-1]
     site.servers.drop(f"tcp sport {port}")
-    assert "ticker" in laptop.skep("service", "ls")
+    before = site.count_connections()
+    for process in [laptop.start("service", "ls") for _ in range(2)]:
+        assert "ticker" in process.communicate()[0]
+    assert site.count_connections() == before + (1 if laptop.list_ssh_processes() else 2)
 
 
 def test_server_without_a_manager_is_skipped(site: Site, laptop: Laptop) -> None:
@@ -171,8 +198,12 @@ def test_failure_is_reported_once(site: Site, laptop: Laptop, fault: str, messag
     assert result.returncode != 0
     assert result.stderr.count(message) == 1, result.stderr
     assert site.count_connections() <= before + 1
+    if fault == "forwarding":
+        site.authorize()
+        assert "ticker" in laptop.skep("service", "ls")
 
 
+@pytest.mark.long
 def test_prompts_use_the_terminal_and_suspend_the_deadline(site: Site, laptop: Laptop) -> None:
     site.authorize("restrict,port-forwarding")
     (laptop.directory / "known_hosts").unlink()
@@ -193,7 +224,7 @@ def test_prompts_use_the_terminal_and_suspend_the_deadline(site: Site, laptop: L
         os.close(os.open(os.ttyname(device), os.O_RDWR))
 
     words = ("exec", "-i", "ticker", "cat")
-    with laptop.start(*words, start_new_session=True, preexec_fn=attach) as process:
+    with laptop.start(*words, stderr=device, start_new_session=True, preexec_fn=attach) as process:
         try:
             answer(b"(yes/no", 11)
             answer(b"(yes/no", 0)
