@@ -433,6 +433,7 @@ def test_deployer_has_one_read_at_a_time(shell: Shell, git: GitServer) -> None:
     assert git.reads == 2
 
 
+@pytest.mark.host("ssh-keygen")
 def test_host_key_is_verified_and_pinned(
     shell: Shell, git: GitServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
