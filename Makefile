@@ -102,7 +102,7 @@ COMPILE := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --gen
 
 lock: $(FOR_RUN)  ## pin the dependencies in pyproject.toml; ARGS=--upgrade selects the latest versions
 	@cp constraints.txt constraints.new
-	@$(COMPILE) --extra build --extra test --extra check --output-file constraints.new $(ARGS) pyproject.toml
+	@$(COMPILE) --extra node --extra build --extra test --extra check --output-file constraints.new $(ARGS) pyproject.toml
 	@{ echo '# Every package that Skep and its tools need, pinned by hash. Made by `make lock`; do not edit.'; \
 	  cat constraints.new; } > constraints.txt
 	@cp deploy/site/constraints.txt constraints.new

@@ -138,7 +138,7 @@ def main(group: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     if group == "run":
-        install_skep(extras["build"], project["dependencies"])
+        install_skep(extras["build"], project["dependencies"] + extras["node"])
     elif group == "site":
         install_pinned(extras[group], "deploy/site/constraints.txt")
     else:

@@ -78,9 +78,10 @@ def pip(*args: str, text: str = "") -> None:
 
 
 def _pins() -> dict[str, str]:
-    """Return the pinned requirements of Skep's runtime dependencies, by name."""
+    """Return the pinned requirements of the client and the daemons, by name."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    return select_pins((ROOT / "constraints.txt").read_text(), project["dependencies"])
+    roots = project["dependencies"] + project["optional-dependencies"]["node"]
+    return select_pins((ROOT / "constraints.txt").read_text(), roots)
 
 
 def download(directory: Path, arch: str, python: str) -> None:

@@ -75,9 +75,7 @@ def test_node_runs_the_processes_for_its_role(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_wheels_are_exactly_the_runtime_dependencies() -> None:
-    roots = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    wheels = load("wheels")
-    pins = wheels.select_pins((ROOT / "constraints.txt").read_text(), roots)
+    pins = load("wheels")._pins()
     # The last one is needed by grpcio.
     assert {"grpcio", "pysyncobj", "uvloop", "typing-extensions"} <= pins.keys()
     assert not {"pytest", "mypy", "ruff", "setuptools", "grpcio-tools"} & pins.keys()
