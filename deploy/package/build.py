@@ -155,6 +155,26 @@ def unpack(directory: Path, site: Path, arch: str) -> None:
                     )
 
 
+def find_strip(arch: str) -> str:
+    """Return the path of the `strip` command for an architecture, or exit if it is missing."""
+    triplet = f"{wheels.MACHINES[arch]}-linux-gnu"
+    if (strip := shutil.which(f"{triplet}-strip")) is None:
+        package = f"binutils-{triplet.replace('_', '-')}"
+        raise SystemExit(f"build.py: building for {arch} requires 'apt-get install {package}'")
+    return strip
+
+
+def strip_modules(site: Path, strip: str) -> None:
+    """Remove the debugging symbols of extension modules, which are a third of the package."""
+    # strip can corrupt what patchelf has rewritten: bundled libraries and their users.
+    modules = [
+        path
+        for path in site.rglob("*.so")
+        if path.parent.suffix != ".libs" and b"$ORIGIN" not in path.read_bytes()
+    ]
+    subprocess.run((strip, "--strip-unneeded", *modules), check=True)
+
+
 def write(path: Path, text: str, mode: int = 0o644) -> None:
     """Write a file, creating its parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -285,15 +305,17 @@ def make_archive(tree: Path, arch: str, target: Path) -> None:
 
 def build(archs: Iterable[str], target: Path, *, with_archive: bool) -> None:
     """Build the .deb, and optionally the tarball, for these architectures."""
+    strips = {arch: find_strip(arch) for arch in archs}
     target.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as work:
         wheel_dir = Path(work, "wheels")
         wheels.build(wheel_dir)
-        for arch in archs:
+        for arch, strip in strips.items():
             for python in PYTHONS:
                 wheels.download(wheel_dir, arch, python)
             tree = Path(work, arch)
             fill(tree, wheel_dir, arch)
+            strip_modules(tree / "opt/skep/lib/site", strip)
             name = f"skep_{__version__}_{arch}"
             make_deb(tree, arch, target / f"{name}.deb")
             if with_archive:

@@ -1,6 +1,6 @@
 """Test installing, upgrading and removing the packages in dist/ on minimal Debian systems.
 
-    python deploy/package/check.py [bookworm] [python3.12] [trixie] [unsupported] [arm64]
+    python deploy/package/check.py [bookworm] [python3.12] [trixie] [unsupported] [arm64] [sources]
 
 Requires root. Each test machine is a directory tree that systemd-nspawn boots without a network.
 The trees are created with debootstrap from the host's apt mirror and cached in ~/.cache/skep. The
@@ -13,6 +13,7 @@ ones, Debian 12 gets conda-forge's Python as its python3 package, which requires
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 import platform
@@ -29,6 +30,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
+from skep.machine.remote import sources  # noqa: E402
 from tests.support import conda, process_table  # noqa: E402
 from tests.support.suite import UNAVAILABLE, Unavailable, archive  # noqa: E402
 from tests.support.traefik import install_traefik  # noqa: E402
@@ -52,12 +54,22 @@ DEADLINE_S, SETTLE_S = 180.0, 15.0
 TASK = ("sleep", f"98765.{os.getpid()}")
 # The rows of the process table that need packages or devices that these machines do not have.
 ABSENT = ("wireguard-go", "GlusterFS supervisor", "GlusterFS server", "GlusterFS client")
-# Loads all extension modules that Skep imports, and the libraries it uses through ctypes.
-IMPORTS = (
-    "import ctypes, ssl, sqlite3, grpc, uvloop, aiohttp, cryptography, msgspec, yaml, pycurl;"
-    "import dulwich._objects, dulwich._pack, pyrage, pyroute2;"
-    "ctypes.CDLL('libnftables.so.1'); import platform; print(platform.machine())"
-)
+# Loads every extension module for this Python, and the libraries that Skep uses through ctypes.
+IMPORTS = """
+import ctypes, importlib.machinery, pathlib, platform, sqlite3, ssl
+
+site = pathlib.Path("/opt/skep/lib/site")
+files = (str(path.relative_to(site)).partition(".") for path in site.rglob("*.so"))
+suffixes = importlib.machinery.EXTENSION_SUFFIXES
+names = [name for name, _, suffix in files if f".{suffix}" in suffixes]
+assert {"uvloop/loop", "pycurl", "pyrage/pyrage"} <= set(names), names
+for name in (*names, "pyroute2"):
+    importlib.import_module(name.replace("/", "."))
+ctypes.CDLL("libnftables.so.1")
+print(platform.machine())
+"""
+# What a machine needs from the host to download packages.
+NETWORK_FILES = ("etc/hosts", "etc/resolv.conf", "etc/pip.conf", "usr/local/share/ca-certificates")
 
 
 def run(*command: object, check: bool = True) -> str:
@@ -369,11 +381,73 @@ def check_arm64(archive_file: Path) -> None:
     print(f"arm64: {output.strip()}", flush=True)
 
 
+def run_build(root: Path, bundle: Path, on_line: Callable[[str], object]) -> list[str]:
+    """Run the server's build, and return its output. It is killed if `on_line` returns true."""
+    script = 'mount -t proc proc "$0/proc" && mount --rbind /dev "$0/dev" && '
+    script += 'mount -t tmpfs -o size=1m tmp "$0/tmp" && exec chroot "$0" env -i sh -c "$1"'
+    command = ("unshare", "--mount", "--pid", "--kill-child", "sh", "-c", script)
+    lines = []
+    with (
+        bundle.open("rb") as stdin,
+        subprocess.Popen(
+            (*command, root, sources.BUILD),
+            stdin=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as process,
+    ):
+        for line in process.stdout or ():
+            lines.append(line.rstrip())
+            if on_line(line):
+                process.kill()
+    assert (process.returncode == 0) == lines[-1].endswith(".deb"), lines
+    return lines
+
+
+def check_sources(package: Path) -> None:
+    """Check that a bare server builds the same package from the sources, despite obstacles."""
+    with mount_overlay(bare_root("bookworm")) as root:
+        (bundle := root / "root/bundle").write_bytes(sources.pack(ROOT).data)
+        files = [f"/{name}" for name in NETWORK_FILES if Path("/", name).exists()]
+        run("cp", "--recursive", "--dereference", "--parents", "--remove-destination", *files, root)
+        run("find", root / "var/lib/apt/lists", "-type", "f", "-delete")
+
+        (config := root / "root/.config/pip/pip.conf").parent.mkdir(parents=True)
+        config.write_text("[global]\nindex-url = http://localhost:9\nretries = 0\n")
+        with (root / "var/lib/apt/lists/lock").open("w") as lock:
+            fcntl.lockf(lock, fcntl.LOCK_EX)
+            output = run_build(root, bundle, lambda line: "waiting" in line and lock.close())
+            assert lock.closed, output
+        assert "cannot download from the Python package index" in output[-1], output
+        config.unlink()
+        output = run_build(root, bundle, lambda line: "downloading" in line)
+        assert "downloading" in output[-1], output
+
+        started_s = time.monotonic()
+        output = run_build(root, bundle, lambda _: False)
+        duration_s = time.monotonic() - started_s
+        assert output[-1].endswith(package.name), output
+        assert run_build(root, bundle, lambda _: False) == output[-1:]
+        built = root / output[-1][1:]
+        leftovers = [*root.glob("var/cache/skep-build/*"), *root.glob("root/.cache/*")]
+        assert leftovers == [built.parent], leftovers
+        assert not (root / "usr/bin/strip").exists()
+        # Other releases have other versions of strip and zstd.
+        if platform.freedesktop_os_release().get("VERSION_CODENAME") == "bookworm":
+            assert built.read_bytes() == package.read_bytes(), "'make package' has another result"
+        run("chroot", root, "apt-get", "-y", "--no-install-recommends", "install", output[-1])
+        run("chroot", root, "/opt/skep/bin/python3", "-P", "-c", IMPORTS)
+        run("chroot", root, "apt-get", "-y", "purge", "skep")
+        assert not built.exists()
+    print(f"sources: built in {duration_s:.0f} s", flush=True)
+
+
 def main() -> None:
     """Parse the command line and run the checks."""
     if os.geteuid() != 0 or platform.machine() != "x86_64":
         sys.exit("check.py: requires root on an amd64 machine; run it with sudo")
-    names = sys.argv[1:] or (*SYSTEMS, "unsupported", "arm64")
+    names = sys.argv[1:] or (*SYSTEMS, "unsupported", "arm64", "sources")
     tools = {**TOOLS, **(ARM64_TOOLS if "arm64" in names else {})}
     missing = [package for tool, package in tools.items() if shutil.which(tool) is None]
     if missing:
@@ -381,6 +455,8 @@ def main() -> None:
     for name in names:
         if name == "arm64":
             check_arm64(next((ROOT / "dist").glob("skep_*_arm64.tar.gz")))
+        elif name == "sources":
+            check_sources(next((ROOT / "dist").glob("skep_*_amd64.deb")))
         elif name == "unsupported":
             check_unsupported(next((ROOT / "dist").glob("skep_*_amd64.deb")))
         else:
