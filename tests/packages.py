@@ -35,6 +35,7 @@ OPTIONAL = (
     "micromamba",
     "musl-gcc",
     "npm",
+    "ssh-keygen",
     "systemd-analyze",
     "zsh",
     *("etcd", "haproxy", _NGINX_STREAM),  # The baselines of benchmarks.
@@ -45,6 +46,7 @@ OPTIONAL = (
 _PACKAGES = {
     _KEYRING: "debian-archive-keyring",
     _NGINX_STREAM: "libnginx-mod-stream",
+    "aarch64-linux-gnu-strip": "binutils-aarch64-linux-gnu",
     "busybox": "busybox-static",
     "cc": "gcc libc6-dev",
     "chromedriver": "chromium chromium-driver",
@@ -61,10 +63,12 @@ _PACKAGES = {
     "nft": "nftables",
     "nginx": "nginx-light",
     "pg_lsclusters": "postgresql",
+    "ssh-keygen": "openssh-client",
     "sshd": "openssh-server",
     "systemd-analyze": "systemd",
     "systemd-nspawn": "systemd-container",
     "wg": "wireguard-tools",
+    "x86_64-linux-gnu-strip": "binutils-x86-64-linux-gnu",
 }
 
 

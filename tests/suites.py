@@ -73,6 +73,7 @@ _PARALLEL = (*PYTEST, "--numprocesses=logical", "--maxprocesses=4")
 _UNCAPTURED = (*PYTEST, "-s")
 _WITH_DOCKER = _pytest_with("docker.io", "containerd", "runc")
 _CONTAINER_TESTS = ("e2e/containers", "unit/worker/engine/docker/adapters")
+_STRIP = ("x86_64-linux-gnu-strip", "aarch64-linux-gnu-strip")
 _NSPAWN = ("systemd-nspawn", "debootstrap")
 _TIMED = ("--seed0", str(SEED), "--minutes", str(MINUTES))
 _LONG = {LONG_VARIABLE: "1"}
@@ -164,7 +165,7 @@ SUITES: Mapping[str, Suite] = {
         "the commands in the documentation",
         ("pages",),
         targets=("package",),
-        tools=(*_NSPAWN, "tcpdump"),
+        tools=(*_NSPAWN, *_STRIP, "tcpdump"),
         reads_all_files=True,
     ),
     "recipes": Suite("the recipes for clustered software", ("recipes",), command=_UNCAPTURED),
@@ -172,7 +173,7 @@ SUITES: Mapping[str, Suite] = {
         "the release artifacts, and the upgrade from the previous release",
         ("release",),
         command=_UNCAPTURED,
-        tools=_NSPAWN,
+        tools=(*_NSPAWN, *_STRIP),
         needs_commit=True,
     ),
     "site": Suite(
@@ -187,7 +188,7 @@ SUITES: Mapping[str, Suite] = {
         ("smallserver",),
         command=_UNCAPTURED,
         targets=("package",),
-        tools=_NSPAWN,
+        tools=(*_NSPAWN, *_STRIP),
     ),
     "soak": Suite(
         "a real cluster under load and faults",
@@ -242,6 +243,7 @@ SUITES: Mapping[str, Suite] = {
         "installing, upgrading and removing the packages",
         command=(PYTHON, "deploy/package/check.py"),
         targets=("package",),
+        tools=_STRIP,
     ),
     "fresh": Suite(
         "the README's commands on minimal Debian 12 and 13, with and without root",
