@@ -9,7 +9,7 @@ from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.cli.parser.machine import NodeAddOptions, NodeRoleOptions
-from skep.cli.parser.options import TIMEOUT_S
+from skep.cli.parser.options import TIMEOUT_S, require_node
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.discovery.local import core
@@ -30,6 +30,7 @@ def add(options: NodeAddOptions) -> None:
             f"'skep join-token {options.role}'",
             Exit.USAGE,
         )
+    require_node()
     if options.role != "manager":
         raise Failure(
             "only managers can be added to a local cluster; use --role manager", Exit.USAGE
@@ -61,6 +62,7 @@ def add(options: NodeAddOptions) -> None:
 
 def remove(options: NodeRoleOptions, home: Home) -> None:
     """Remove managers from the cluster, and delete their processes and data."""
+    require_node()
     with home.locked():
         for ref in options.refs:
             plan = home.require()

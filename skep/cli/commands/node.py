@@ -18,6 +18,7 @@ from skep.cli.parser.machine import (
     NodeTasksOptions,
     NodeUpdateOptions,
 )
+from skep.cli.parser.options import require_node
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
@@ -290,6 +291,8 @@ def rm(options: NodeRemoveOptions) -> None:
 
     ids = set[str]()
     target = contextfile.target(options)
+    if target.managers is None:
+        require_node()
 
     async def script(cluster: Cluster) -> None:
         nodes = await cluster.nodes.list() if get_caller(cluster).uses_ssh else ()

@@ -68,16 +68,31 @@ def command(  # noqa: PLR0913 - one call declares a whole command
     return command
 
 
+def require_node() -> None:
+    """Raise Failure unless this installation of Skep can run the daemons."""
+    from importlib.util import find_spec
+
+    if not portability.IS_LINUX:
+        raise Failure(
+            "this command requires a Linux node; run it there, or set up a server from this "
+            "machine with 'skep init USER@HOST' or 'skep node add USER@HOST'",
+            Exit.USAGE,
+        )
+    # Unlike the other libraries of the extra, it is unlikely to be installed for another reason.
+    if find_spec("pysyncobj") is None:
+        raise Failure(
+            "this command requires Skep's daemons, but only the client is installed; install "
+            "Skep's package, or run \"uv tool install --force '.[node]'\" in a clone",
+            Exit.USAGE,
+        )
+
+
 def loader(path: str) -> Callable[[Options], None]:
     """Return a function that imports a command's handler and runs it."""
 
     def run(options: Options) -> None:
-        if path in NODE_COMMANDS and not portability.IS_LINUX:
-            raise Failure(
-                "this command requires a Linux node; run it there, or set up a server from this "
-                "machine with 'skep init USER@HOST' or 'skep node add USER@HOST'",
-                Exit.USAGE,
-            )
+        if path in NODE_COMMANDS:
+            require_node()
         if path in _FAST_PATH_COMMANDS and isinstance(options, ClusterOptions):
             fastpath = importlib.import_module("skep.cli.cluster.fastpath")
             if fastpath.try_run(path, options):
