@@ -414,7 +414,7 @@ def check_sources(package: Path) -> None:
         run("find", root / "var/lib/apt/lists", "-type", "f", "-delete")
 
         (config := root / "root/.config/pip/pip.conf").parent.mkdir(parents=True)
-        config.write_text("[global]\nindex-url = http://localhost:9\nretries = 0\n")
+        config.write_text("[global]\nproxy = localhost:9\nretries = 0\n")
         with (root / "var/lib/apt/lists/lock").open("w") as lock:
             fcntl.lockf(lock, fcntl.LOCK_EX)
             output = run_build(root, bundle, lambda line: "waiting" in line and lock.close())

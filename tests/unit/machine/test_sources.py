@@ -63,7 +63,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, origin: object) -> 
 
 
 def test_only_tracked_inputs_are_sent(clone: Path) -> None:
-    write(clone, dict.fromkeys((".env", "skep/.env", "docs/notes.md", "examples/id_rsa"), b"x"))
+    write(clone, dict.fromkeys((".env", "skep/.env", "docs/notes.txt", "examples/id_rsa"), b"x"))
     expected = {name: (0o755 if name == SCRIPT else 0o644, data) for name, data in FILES.items()}
     assert unpack(clone) == expected
 
