@@ -17,18 +17,19 @@ from skep.cli.parser.cluster import UpgradeOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.address import is_public
-from skep.domain.mesh import split_endpoint
 from skep.errors import ErrorKind, OperationError
 from skep.explain.text import printable
 from skep.machine.packages import PackageFile
 from skep.machine.remote import facts, firewall, setup, sources, ssh
 from skep.machine.remote.facts import Facts
 from skep.machine.remote.setup import Package
-from skep.ssh import Destination, is_address, parse_address
+from skep.ssh import Destination, Tunnel, is_address, parse_address
 
 # The route to this address identifies a server's main interface.
 _EXTERNAL_ADDRESS = "192.0.2.1"
 _WARNING_PREFIX = "skep: warning: "
+# The progress of `skep init` and `skep join`, which arrives when they have finished.
+_PROGRESS_PREFIXES = ("initializing ", "joining ", "waiting ")
 
 
 class Server(NamedTuple):
@@ -46,10 +47,9 @@ class Opening(NamedTuple):
     server: Server | None
 
 
-def list_known(options: ClusterOptions) -> list[tuple[Destination, str]]:
-    """Return the SSH destinations of the selected context, each with its node's IP address."""
-    tunnels = map(parse_address, filter(is_address, contextfile.target(options).managers or ()))
-    return [(tunnel.destination, split_endpoint(tunnel.control_address)[0]) for tunnel in tunnels]
+def list_known(options: ClusterOptions) -> list[Tunnel]:
+    """Return the servers that the selected context reaches over SSH."""
+    return list(map(parse_address, filter(is_address, contextfile.target(options).managers or ())))
 
 
 async def connect(
@@ -153,7 +153,9 @@ async def open_firewalls(openings: Sequence[Opening], *, yes: bool) -> None:
     if not active:
         return
     names = " and ".join(f"{server.facts.firewall} on {row.name}" for row, server in active)
-    question = f"Allow these ports, including HTTP and HTTPS, and the traffic of tasks in {names}?"
+    extras = ", including HTTP and HTTPS, and the traffic of tasks"
+    has_new = any(row.rules.is_new for row, _ in active)
+    question = f"Allow these ports{extras if has_new else ''} in {names}?"
     if any(server.facts.firewall == firewall.FIREWALLD for _, server in active):
         question += " Reloading firewalld discards its rules that are not permanent."
     if not _confirm(question, yes=yes):
@@ -221,7 +223,7 @@ def relay_warnings(server: Server, result: ssh.Result) -> None:
     for line in map(printable, result.stderr.splitlines()):
         if line.startswith(_WARNING_PREFIX):
             output.warn(f"{server.host.name}: {line.removeprefix(_WARNING_PREFIX)}")
-        elif line:
+        elif line and not line.startswith(_PROGRESS_PREFIXES):
             output.note(f"{server.host.name}: {line}")
 
 

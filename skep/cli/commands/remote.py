@@ -101,14 +101,21 @@ async def _plan_openings(
         is_manager=options.role == NodeRole.MANAGER.value,
     )
     own, others = firewall.plan_join(candidate, nodes)
+    if new.facts.is_node:
+        others.pop((await setup.read_node_identity(new.host))[0], None)
     reached: dict[str, Server] = {}
-    for destination, address in servers.list_known(options):
-        node = next((node for node in nodes if address in firewall.list_addresses(node)), None)
-        if node is not None and node.name in others:
-            try:
-                reached[node.name] = await servers.connect(stack, destination, new.facts.address)
-            except OperationError as error:
-                output.warn(f"cannot check the firewall of {node.name}: {error}")
+    for destination, control_address in servers.list_known(options):
+        if destination == new.host.destination:
+            continue
+        try:
+            server = await servers.connect(stack, destination, new.facts.address)
+        except OperationError as error:
+            output.warn(f"cannot check the firewall of {destination.host}: {error}")
+            continue
+        # A manager that listens on all addresses is reached through the loopback address.
+        addresses = {parse_address(control_address)[0], server.facts.address}
+        matches = (node.name for node in nodes if addresses & {*firewall.list_addresses(node)})
+        reached[next(matches, "")] = server
     openings = [Opening(name, rules, reached.get(name)) for name, rules in others.items()]
     return [*openings, Opening(new.host.name, own, new)]
 
