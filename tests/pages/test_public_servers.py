@@ -151,7 +151,7 @@ def internet(machines: None, tmp_path: Path) -> Iterator[Internet]:
         internet = Internet(switch, client)
         for name in SERVERS:
             # The machines share the host's kernel, which may not have WireGuard.
-            inside(name, *INSTALL.split(), "wireguard-go", "glusterfs-server", "nftables")
+            inside(name, *INSTALL.split(), "wireguard-go", "glusterfs-server", "nftables", "ufw")
             internet.connect(name)
         yield internet
         for name in SERVERS:
@@ -268,7 +268,7 @@ def test_only_listed_ports_respond_and_no_data_is_readable(
 @pytest.mark.timeout(3000)
 def test_mesh_behind_ufw_admits_only_nodes(internet: Internet) -> None:
     for name in SERVERS:
-        inside(name, "sh", "-ec", f"{INSTALL} ufw; ufw allow 22/tcp; ufw --force enable")
+        inside(name, "sh", "-ec", "ufw allow 22/tcp; ufw --force enable")
     create_cluster("skep init --storage")
     deploy()
     skep("network", "doctor")
