@@ -206,6 +206,8 @@ def test_failure_is_reported_once(site: Site, laptop: Laptop, fault: str, messag
 @pytest.mark.long
 def test_prompts_use_the_terminal_and_suspend_the_deadline(site: Site, laptop: Laptop) -> None:
     site.authorize("restrict,port-forwarding")
+    # The first server has no manager, so the call needs another attempt after the slow login.
+    laptop.import_context(site, (f"ssh://root@{HOSTS[0]}", site.addresses[1]))
     (laptop.directory / "known_hosts").unlink()
     with laptop.ssh_config.open("a") as config:
         config.write(f"Host {HOSTS[0]}\nProxyJump {HOSTS[1]}\n")
