@@ -1,4 +1,4 @@
-"""`skep cluster restore`, which creates a new cluster from a backup, and `cluster resume`."""
+"""`skep cluster restore`, which creates a new cluster from a backup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import ClusterRestoreOptions
-from skep.cli.parser.disaster_recovery import RecoveryOptions, ResumeOptions
+from skep.cli.parser.disaster_recovery import RecoveryOptions
 from skep.cli.terminal import output, passphrase
 from skep.client import Cluster
 from skep.discovery.local import core
@@ -387,18 +387,3 @@ async def _retry(cluster: Cluster, nodes: int | None, *, detach: bool) -> None:
             "no restore is in progress; specify the backup to restore: a file or a URL", Exit.USAGE
         )
     await follow(cluster, detach=detach)
-
-
-@session.on_cluster
-async def resume(cluster: Cluster, options: ResumeOptions) -> None:
-    """Take control of the nodes that are ahead, or end the pause that follows a restore."""
-    response = await cluster.recovery.resume(force=options.force)
-    if response.nodes:
-        print(f"These nodes follow the managers again: {', '.join(sorted(response.nodes))}")
-    else:
-        print(
-            "Deploys from Git, image updates, backup schedules, retention, scheduled jobs and "
-            "notifications are active."
-        )
-    for problem in response.problems:
-        output.warn(printable(problem))

@@ -37,5 +37,5 @@ def recovery_flags(parser: Parser) -> None:
 def add_resume_command(cluster: Subparsers) -> None:
     """Add `skep cluster resume`."""
     text = "return to normal operation after a restore, or after managers were reverted"
-    resume = command(cluster, "resume", "cluster_restore.resume", ResumeOptions, text, target)
+    resume = command(cluster, "resume", "cluster_resume.resume", ResumeOptions, text, target)
     resume.switch("--force", "stop or downgrade services on nodes that are ahead of the managers")
