@@ -69,6 +69,7 @@ _PACKAGES = {
     "systemd-nspawn": "systemd-container",
     "wg": "wireguard-tools",
     "x86_64-linux-gnu-strip": "binutils-x86-64-linux-gnu",
+    "wine": "wine wine64",
 }
 
 

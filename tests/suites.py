@@ -168,6 +168,11 @@ SUITES: Mapping[str, Suite] = {
         tools=(*_NSPAWN, *_STRIP, "tcpdump"),
         reads_all_files=True,
     ),
+    "platforms": Suite(
+        "the client under Wine and on a simulated macOS",
+        ("platforms",),
+        tools=("wine", "cc", "sshd"),
+    ),
     "recipes": Suite("the recipes for clustered software", ("recipes",), command=_UNCAPTURED),
     "release": Suite(
         "the release artifacts, and the upgrade from the previous release",

@@ -34,3 +34,30 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run
+
+  # These runners cannot run a Linux cluster, so they only check what needs none.
+  client:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, windows-2025]
+        python: ["3.11", "3.14"]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 15
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v6
+      - name: Install the client from the clone
+        run: uv tool install --python ${{ matrix.python }} --constraints constraints.txt .
+      - name: Run the installed command
+        run: '"$(uv tool dir --bin)/skep" --help'
+      - name: Run the checks that need no cluster
+        run: |
+          bin=bin
+          [[ $RUNNER_OS != Windows ]] || bin=Scripts
+          "$(uv tool dir)/skep/$bin/python" tests/platforms/offline.py --verbose

@@ -1,0 +1,1 @@
+"""The client on Windows, under Wine, and on a simulated macOS."""

@@ -1,0 +1,1 @@
+"""On PYTHONPATH, this directory makes Python for Linux resemble Python for macOS."""
