@@ -275,7 +275,7 @@ def open_terminal(
     controller, device = pty.openpty()
     termios.tcsetwinsize(device, (30, 100))
     if project.laptop.is_windows:
-        # Leave Ctrl-C to Wine's console, which does not clear this flag in raw mode.
+        # Leave control keys to Wine's console, which does not clear this flag in raw mode.
         attributes = termios.tcgetattr(device)
         attributes[3] &= ~termios.ISIG
         termios.tcsetattr(device, termios.TCSANOW, attributes)
@@ -291,11 +291,14 @@ def open_terminal(
 
 
 def test_interactive_shell(project: Project) -> None:
+    # Wine's console does not deliver Ctrl-C as a key. Ctrl-Z would end the input on Windows.
+    name, key = ("^Z", b"\x1a") if project.laptop.is_windows else ("^C", b"\x03")
+    script = "echo size=$(stty size | tr ' ' x)-$(echo ż | wc -c); exec sleep 999"
     with open_terminal(project, "exec", "web", "sh") as (process, terminal):
         read_until(terminal, "~ #")
-        terminal.write("echo size=$(stty size | tr ' ' x)-$(echo ż | wc -c); sleep 999\r".encode())
+        terminal.write(f"stty susp undef intr {name}; ({script})\r".encode())
         read_until(terminal, "size=30x100-3")
-        terminal.write(b"\x03")
+        terminal.write(key)
         read_until(terminal, "~ #")
         terminal.write(b"exit 5\r")
         assert process.wait(DEADLINE_S / 3) == 5
