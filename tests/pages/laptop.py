@@ -7,11 +7,12 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 from tests.pages.shell import KeyInput, Shell
+from tests.support.local_cluster import eventually
 from tests.support.sshd import write_client, write_key
 from tests.support.testmachines import ADDRESSES, inside
 
@@ -64,18 +65,13 @@ class Laptop:
         assert result.code == code, result.output
         return result.output
 
-    def interrupt(self, command: str, after: str) -> None:
-        """Run a command, and kill it once it has printed `after`."""
-        with subprocess.Popen(
-            shlex.split(command),
-            env=self.environ,
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
-            text=True,
-        ) as process:
-            assert process.stderr is not None
+    def interrupt(self, command: str, is_due: Callable[[], object]) -> None:
+        """Run a command, and kill it once a condition holds."""
+        arguments = shlex.split(command)
+        with subprocess.Popen(arguments, env=self.environ, stdin=subprocess.DEVNULL) as process:
             try:
-                assert any(after in line for line in process.stderr)
+                eventually(lambda: process.poll() is not None or is_due(), WITHIN_S, command)
+                assert process.returncode is None
             finally:
                 process.kill()
 

@@ -6,6 +6,7 @@ import json
 import socket
 import subprocess
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -120,7 +121,7 @@ def test_three_commands_serve_a_project_and_one_more_adds_https(tmp_path: Path) 
         with pebble(tmp_path, B, host=HOST_ADDRESS) as authority:
             (root := tmp_path / "root.pem").write_text(authority.root)
             flags = f"--certificates {authority.directory} --ca-file {authority.own_root}"
-            anna.run(f"skep ingress enable {flags} --email you@example.org")
+            anna.run(f"skep ingress enable --engine docker {flags} --email you@example.org")
             for name in BARE_ADDRESSES:
                 eventually(lambda: Site(root).request(name, "/page") == "one", WITHIN_S)  # noqa: B023
 
@@ -136,29 +137,27 @@ def test_three_commands_serve_a_project_and_one_more_adds_https(tmp_path: Path) 
 
 @pytest.mark.usefixtures("bare")
 def test_interrupted_init_by_a_sudo_user_resumes_with_one_admin(tmp_path: Path) -> None:
-    install("s1", "fish", "useradd -m -G sudo -s /usr/bin/fish anna")
-    # fish's optional tools require Python.
-    inside("s1", "sh", "-ec", "dpkg-query -W -f '${Package}\\n' '*python3*' >/tmp/python || true")
-    inside("s1", "sh", "-ec", "xargs -r dpkg --purge --force-depends </tmp/python")
+    # Like fish, tcsh is not a POSIX shell, but it does not require Python.
+    install("s1", "tcsh", "useradd -m -G sudo -s /usr/bin/tcsh anna")
     assert not has_program("s1", "python3")
     with laptop(tmp_path / "anna") as anna, laptop(tmp_path / "second") as second:
         for user in (anna, second):
             authorize("s1", user.public_key, "anna")
         script = f"""
-            echo 'echo Welcome; printf prompt' >>/etc/fish/config.fish
+            echo 'echo Welcome; printf prompt' >>/etc/csh.cshrc
             echo anna:{PASSWORD} | chpasswd
             echo 'anna ALL=NOPASSWD: ALL' >/etc/sudoers.d/anna
         """
         inside("s1", "sh", "-ec", script)
         init = f"skep init anna@{A} --package {PACKAGE} --cluster-name shop --yes"
-        for step in ("installing Skep", "installing Docker", "running 'skep init'"):
-            anna.interrupt(init, step)
+        for process in ("^apt-get .*skep.deb", "^apt-get .*docker.io", "^/.*python.* init --quiet"):
+            anna.interrupt(init, partial(inside, "s1", "pgrep", "-f", process, check=False))
         # The admin is created, but the context cannot be saved.
         blocker = anna.home / ".config/skep/identities/shop"
         blocker.parent.mkdir(parents=True)
         blocker.touch()
         anna.run(init, code=1)
-        [admin] = inside("s1", "skep", "user", "ls", "-q").split()
+        [admin] = set(inside("s1", "skep", "user", "ls", "-q").split()) - {"admin"}
         blocker.unlink()
         for _ in range(2):
             assert f"now 'shop', as admin {admin}" in anna.run(init)
@@ -168,7 +167,7 @@ def test_interrupted_init_by_a_sudo_user_resumes_with_one_admin(tmp_path: Path) 
         assert "now 'shop-2'" in second.run(init, ("Password for sudo", PASSWORD))
         assert "192.0.2.1:7410" in second.run("skep context ls")
         for user in (anna, second):
-            assert len(user.run("skep user ls -q").split()) == 2
+            assert len(set(user.run("skep user ls -q").split()) - {"admin"}) == 2
         assert PASSWORD not in inside("s1", "journalctl", "--no-pager")
 
 
