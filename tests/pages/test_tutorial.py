@@ -66,6 +66,7 @@ def scene(directory: str, ca_certificate: str, s3: S3Server) -> Scene:
             "s3:https://s3.example.org/backups": s3.url(),
             "apt-get install": INSTALL,
             **TUTORIAL_NAMES,
+            "server2 server3": "m2 m3",
             "192.0.2.10": ADDRESSES["m1"],
             "letsencrypt": f"{directory} --ca-file authority.pem",
         },
