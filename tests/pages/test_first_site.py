@@ -128,7 +128,7 @@ def test_three_commands_serve_a_project_and_one_more_adds_https(tmp_path: Path) 
         # Without a local engine, Docker's CLI can build on a server.
         (anna.home / "page").write_text("two")
         (anna.home / "Dockerfile").write_text(
-            'FROM nginx:1.29\nCOPY page /usr/share/nginx/html/\nRUN test -s "/etc/os-release"\n'
+            "FROM nginx:1.29\nWORKDIR /usr/share/nginx/html\nCOPY page .\nRUN test -s page\n"
         )
         anna.run(f"DOCKER_HOST=ssh://root@{B} skep up")
         eventually(lambda: download(A) == "two", WITHIN_S)
