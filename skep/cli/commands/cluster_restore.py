@@ -14,12 +14,13 @@ from pathlib import Path
 import msgspec
 
 from skep.cli.cluster import operation_wait, restore_wait, service_wait, session
-from skep.cli.commands import cluster_backup, local_cluster
+from skep.cli.commands import cluster_backup
 from skep.cli.commands.logs import parse_at
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import ClusterRestoreOptions
 from skep.cli.parser.disaster_recovery import RecoveryOptions
+from skep.cli.parser.options import require_node
 from skep.cli.terminal import output, passphrase
 from skep.client import Cluster
 from skep.discovery.local import core
@@ -38,7 +39,6 @@ from skep.domain.rows.problems import Phase
 from skep.explain.recovery import PAUSED_NOTICE
 from skep.explain.text import printable
 from skep.explain.volume_recovery import describe, list_cases, list_choices
-from skep.machine.managerdisk import write_initial_database
 from skep.manager.database.store.core.command import Database
 from skep.manager.operations.recovery.core.database import (
     ClusterBackup,
@@ -67,6 +67,7 @@ def restore(options: ClusterRestoreOptions) -> None:
     if options.dry_run:
         _verify(options.source, options)
         return
+    require_node()
     options.cluster = options.cluster or "default"
     backup = load(options.source, options)
     if options.config is not None:
@@ -77,6 +78,7 @@ def restore(options: ClusterRestoreOptions) -> None:
 
 def _verify(source: str, options: ClusterRestoreOptions) -> None:
     if _is_destination(source):
+        require_node()
         load(source, options)
         print("The cluster's backup is valid. Nothing was restored, and no volume was read.")
     else:
@@ -112,6 +114,9 @@ def _continue(options: ClusterRestoreOptions) -> None:
 
 
 def _restore_local(options: ClusterRestoreOptions, backup: ClusterBackup) -> None:
+    from skep.cli.commands import local_cluster
+    from skep.machine.managerdisk import write_initial_database
+
     home, database = Home(options.cluster), backup.database
     if home.load() is not None:
         raise Failure(
@@ -178,6 +183,7 @@ def _has_settings(node: Node) -> bool:
 
 
 def _restore_first_manager(path: str, backup: ClusterBackup) -> None:
+    from skep.machine.managerdisk import write_initial_database
     from skep.manager.main import ConfigFile
 
     try:

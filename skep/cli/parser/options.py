@@ -44,9 +44,9 @@ _FAST_PATH_COMMANDS = (
 NODE_COMMANDS = (
     *("machine.init", "machine.join", "machine.leave", "nodesetup.setup", "autolock.unlock"),
     *("local.ls", "local.start", "local.stop", "local_cluster.up", "local_cluster.down"),
-    *("cluster_restore.restore", "quorum_recovery.recover", "swarm.import_swarm"),
+    *("quorum_recovery.recover", "swarm.import_swarm"),
 )
-"""The handlers that act on this machine as a node. No other command requires Linux."""
+"""The handlers that always act on this machine as a node. Others may call `require_node`."""
 _UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 

@@ -57,7 +57,7 @@ def test_client_modules_load(foreign_modules: list[str], tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("line", ["local up", "init", "import swarm"])
+@pytest.mark.parametrize("line", ["local up", "init", "import swarm", "cluster restore FILE"])
 def test_node_command_says_what_to_install(
     line: str, foreign_modules: list[str], tmp_path: Path
 ) -> None:
@@ -67,3 +67,18 @@ def test_node_command_says_what_to_install(
     [message] = result.stderr.splitlines()
     assert "uv tool install --force '.[node]'" in message
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("cluster restore --nodes 1 --context absent", "context 'absent' not found"),
+        ("cluster restore --dry-run absent.backup", "absent.backup"),
+    ],
+)
+def test_client_can_continue_a_restore_and_verify_a_backup(
+    line: str, message: str, foreign_modules: list[str], tmp_path: Path
+) -> None:
+    script = f"from skep.cli.main import main; sys.exit(main({line.split()}))"
+    assert message in run(script, foreign_modules, tmp_path).stderr
