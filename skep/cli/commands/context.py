@@ -87,6 +87,9 @@ def import_context(options: ContextImportOptions) -> None:
     directory = context_store.identity_dir(name)
     is_known = _identity_in(directory) == user.identity
     addresses = contexts.parse_addresses(options.managers_address or ",".join(user.managers))
+    if not options.managers_address:
+        # The file's author must not choose which account and key this machine uses.
+        addresses = tuple(map(_remove_login, addresses))
 
     def edit(config: contexts.Config) -> contexts.Config:
         previous, managers = config.contexts.get(name), addresses

@@ -25,6 +25,16 @@ def desk(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
     return shell
 
 
+def test_credentials_file_cannot_select_an_ssh_user_or_key(desk: Shell) -> None:
+    assert desk.skep("user create anna --role viewer") == 0, desk.err
+    path = desk.directory / "anna.skep"
+    managers = ["ssh://root@server:2222?control=10.0.0.1:7410&key=/keys/other"]
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"managers": managers}))
+    assert desk.skep("context import anna.skep") == 0, desk.err
+    context = context_store.load().contexts["anna"]
+    assert context.managers == ("ssh://server:2222?control=10.0.0.1:7410",)
+
+
 def test_credentials_file_can_be_imported_as_a_context(
     desk: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
