@@ -328,6 +328,8 @@ class _PrivateForwarding:
         self.target = f"127.0.0.1:{port}"
         options += ("-L", f"{self.target}:{self._tunnel.control_address}")
         options += ("-o", "ClearAllForwardings=no", "-o", "ControlPath=none")
+        # Another session may hold the ports that the user's configuration forwards.
+        options += ("-o", "ExitOnForwardFailure=no")
         descriptor, path = tempfile.mkstemp(prefix="skep-ssh-")
         os.close(descriptor)
         self._log = _Log(Path(path))
@@ -389,7 +391,10 @@ async def _list_login_options(destination: ssh.Destination, clock: Clock) -> tup
     _, output = await _run(ssh.build_command(destination, "-G"), clock)
     settings = dict(line.partition(" ")[::2] for line in output.splitlines())
     # ssh logs a connection that the server does not forward at this level.
-    options = ("-N", "-o", "LogLevel=INFO")
+    options: tuple[str, ...] = ("-N", "-o", "LogLevel=INFO")
+    if settings.get("stricthostkeychecking") == "false":
+        # If the key has changed, ssh would stay connected, but ignore -L.
+        options += ("-o", "StrictHostKeyChecking=accept-new")
     if settings.get("connecttimeout", "none") != "none":
         return options
     has_proxy = "proxyjump" in settings or "proxycommand" in settings

@@ -172,11 +172,20 @@ def test_server_without_a_manager_is_skipped(site: Site, laptop: Laptop) -> None
     assert list_addresses(laptop) == [site.addresses[1], worker]
 
 
+def test_settings_for_interactive_logins_do_not_interfere(laptop: Laptop) -> None:
+    with laptop.ssh_config.open("a") as config:
+        config.write("RemoteCommand tmux attach\nRequestTTY force\n")
+        # Like a port that another session holds, this address cannot be bound.
+        config.write("LocalForward 203.0.113.1:5432 127.0.0.1:5432\nExitOnForwardFailure yes\n")
+    assert "ticker" in laptop.skep("service", "ls")
+
+
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
         ("key", "Permission denied (publickey)"),
         ("host key", "REMOTE HOST IDENTIFICATION HAS CHANGED"),
+        ("unchecked host key", "REMOTE HOST IDENTIFICATION HAS CHANGED"),
         ("forwarding", "prohibits forwarding"),
         ("no ssh", "ssh not found"),
     ],
@@ -185,7 +194,9 @@ def test_failure_is_reported_once(site: Site, laptop: Laptop, fault: str, messag
     laptop.import_context(site, site.addresses[:1])
     if fault == "key":
         site.authorize('from="203.0.113.1"')
-    elif fault == "host key":
+    elif fault.endswith("host key"):
+        with laptop.ssh_config.open("a") as config:
+            config.write("" if fault == "host key" else "StrictHostKeyChecking no\n")
         other_key = (site.directory / "key.pub").read_text()
         (laptop.directory / "known_hosts").write_text(f"{HOSTS[0]} {other_key}")
     elif fault == "forwarding":
