@@ -28,6 +28,7 @@ from tests.support.inprocess.shell import Shell
 from tests.support.sshd import PASSWORD, USER, SshServer, package, write_client, write_key
 
 TOKEN = "SKEP-1-" + "x" * 86
+PEER_PORTS = "7410:7418,24007,49152:60999"
 
 
 @pytest.fixture
@@ -163,10 +164,12 @@ def test_questions_precede_all_changes_and_can_be_declined(
     assert not machine.read("rules")
     assert "    ufw allow 80,443/tcp\n" in shell.err
     # The context does not reach the other nodes over SSH.
-    assert "    ufw allow proto tcp from 10.1.2.3 to any port 7410:7418\n" in shell.err
+    assert f"    ufw allow proto tcp from 10.1.2.3 to any port {PEER_PORTS}\n" in shell.err
 
     assert add_machine(shell, machine) == 0, shell.err
-    assert "ufw allow proto tcp from 127.32.0.4 to any port 7410:7418\n" in machine.read("rules")
+    assert f"ufw allow proto tcp from 127.32.0.4 to any port {PEER_PORTS}\n" in machine.read(
+        "rules"
+    )
 
 
 @pytest.mark.parametrize(("program", "code"), [("podman", 0), ("dockerd", 5)])
