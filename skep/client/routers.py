@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from skep.client.adapters.traefik import find_local_traefik
 from skep.client.cluster import Cluster
 from skep.client.errors import ClientError, InvalidArgument, NotFound
+from skep.client.router_spec import Router, is_on_one_machine
 from skep.domain import ingress
 from skep.domain.address import SKEP_PORTS
 from skep.domain.base import Pairs, pairs
+from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Service
-from skep.domain.spec.service import PortMode, ServiceSpec
+from skep.domain.spec.service import DOCKER, PROCESS, PortMode, ServiceSpec
 from skep.explain.port_override import advise_override, is_http
 
 IMAGE = "traefik:v3.7"
@@ -92,6 +97,15 @@ async def find_router(cluster: Cluster) -> Service | None:
             "exists; remove it, or recreate it under another name"
         )
     return service
+
+
+def choose_default(nodes: Sequence[Node]) -> Router:
+    """Return the settings that suit the nodes, for a cluster that has no router yet."""
+    if is_on_one_machine(nodes) and (path := find_local_traefik()):
+        return Router(PROCESS, path)
+    if all(has_engine(node, DOCKER) for node in nodes if node.runs_tasks):
+        return Router(DOCKER, IMAGE)
+    return Router(PROCESS, "traefik")
 
 
 async def deploy_router(cluster: Cluster, spec: ServiceSpec) -> Service:

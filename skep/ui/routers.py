@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 
 from skep.client import Cluster, routers
-from skep.client.adapters.traefik import find_local_traefik
 from skep.client.router_spec import Router, is_on_one_machine, read_router, router_spec
 from skep.domain import ingress
 from skep.domain.base import Pairs, lookup
@@ -45,13 +44,7 @@ async def _read_values(cluster: Cluster, service: Service | None) -> dict[str, o
     if service is not None and ingress.is_router(service.spec):
         router = read_router(service.spec)
     else:
-        nodes = await cluster.nodes.list()
-        if is_on_one_machine(nodes) and (path := find_local_traefik()):
-            router = Router(PROCESS, path)
-        elif all(has_engine(node, DOCKER) for node in nodes if node.runs_tasks):
-            router = Router(DOCKER, routers.IMAGE)
-        else:
-            router = Router(PROCESS, "traefik")
+        router = routers.choose_default(await cluster.nodes.list())
     server = lookup(router.labels, ingress.ACME_SERVER)
     return {
         "certificates": _CA_NAMES.get(server, _OTHER) if server else _NONE,

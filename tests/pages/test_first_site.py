@@ -121,7 +121,7 @@ def test_three_commands_serve_a_project_and_one_more_adds_https(tmp_path: Path) 
         with pebble(tmp_path, B, host=HOST_ADDRESS) as authority:
             (root := tmp_path / "root.pem").write_text(authority.root)
             flags = f"--certificates {authority.directory} --ca-file {authority.own_root}"
-            anna.run(f"skep ingress enable --engine docker {flags} --email you@example.org")
+            anna.run(f"skep ingress enable {flags} --email you@example.org")
             for name in BARE_ADDRESSES:
                 eventually(lambda: Site(root).request(name, "/page") == "one", WITHIN_S)  # noqa: B023
 

@@ -46,7 +46,10 @@ def enable(options: IngressEnableOptions) -> None:
         _validate(options)
         await routers.check_ports(cluster, options.http_port, options.https_port)
         nodes = await cluster.nodes.list()
-        engine = options.engine or (DOCKER if options.image else PROCESS)
+        existing = await routers.find_router(cluster)
+        default = existing.spec.task.engine if existing else routers.choose_default(nodes).engine
+        implied = DOCKER if options.image else PROCESS if options.program else default
+        engine = options.engine or implied
         if engine == DOCKER:
             program = options.image or routers.IMAGE
         else:

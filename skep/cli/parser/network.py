@@ -171,7 +171,7 @@ def ingress(ingress: Subparsers) -> None:
         "EXPRESSION",
         "placement constraint for the router, such as node.role==worker",
     )
-    text = "run Traefik as a process (default) or in a container"
+    text = "how to run Traefik (default: as before, or docker if all nodes have it)"
     enable.choice("--engine", "process|docker", text)
     text = "path of the Traefik binary on the nodes (default: traefik in PATH)"
     enable.value("--program", "PATH", text)

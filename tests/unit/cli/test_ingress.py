@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shutil
 
 import pytest
 
 from skep.cli.commands import ingress as commands
+from skep.client import routers
 from skep.client.hosts import HostRow, list_hosts
 from skep.client.router_spec import Router, is_on_one_machine, router_spec
 from skep.domain import ingress
@@ -148,6 +150,21 @@ def test_containerized_router_does_not_need_a_local_traefik(
     )
     shell.skep("ingress enable --engine docker -d")
     assert shell.out == "ingress\n"
+
+
+def test_router_defaults_to_a_container_and_keeps_its_engine(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def enable(flags: str = "") -> str:
+        assert shell.skep(f"ingress enable -d {flags}") == 0, shell.err
+        assert shell.skep("service inspect ingress") == 0
+        return DOCKER if routers.IMAGE in shell.out else PROCESS
+
+    monkeypatch.setattr(commands, "_find_traefik", lambda: "/opt/traefik")
+    monkeypatch.setattr(shutil, "which", lambda *_, **__: None)
+    assert enable() == DOCKER
+    assert enable("--program /opt/traefik") == PROCESS
+    assert enable("--certificates letsencrypt") == PROCESS
 
 
 @pytest.mark.slow
