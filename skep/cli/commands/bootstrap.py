@@ -17,11 +17,13 @@ from skep.cli.context import expiry
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.machine import InitOptions
 from skep.cli.parser.options import loader
+from skep.cli.terminal import output
 from skep.discovery import context_store, contexts
 from skep.domain.address import WIREGUARD_PORT
 from skep.domain.cluster_name import check_cluster_name
 from skep.domain.compatibility import is_same_series
 from skep.domain.identity import Role
+from skep.domain.rows.nodes import NodeRole
 from skep.explain.text import printable
 from skep.identity import certificates
 from skep.identity.adapters.credentials import replace_file, write_identity
@@ -87,14 +89,17 @@ async def _init_server(options: InitOptions, machine: str) -> None:
             benefit = "servers outside its private network can join; this cannot be changed later"
             servers.note_nat(server, benefit)
         await servers.become_root(server)
-        with_docker = servers.confirm_docker(server, yes=options.yes)
-        await servers.open_firewalls([Opening(server.host.name, rules, server)], yes=options.yes)
-        await servers.install(server, package, with_docker=with_docker)
-        with servers.step(server, "running 'skep init'"):
-            result = await setup.init(server.host, format_flags(options))
-        servers.relay_warnings(server, result)
-        for line in result.stdout.decode(errors="replace").splitlines():
-            print(printable(line), flush=True)
+        role = await setup.read_joined_role(server.host) if server.facts.is_node else None
+        if role is None:
+            await _create_cluster(server, options, package, rules)
+        elif role is NodeRole.MANAGER:
+            output.note(f"{server.host.name} is already a manager, and keeps its settings")
+        else:
+            raise Failure(
+                f"{server.host.name} is already a worker; to get access to its cluster, run this "
+                "command for a manager. To reset it, run on that machine: sudo skep leave",
+                Exit.REFUSED,
+            )
         name = await _save_context(server)
     identity = expiry.read(context_store.load().contexts[name].identity)
     assert identity is not None, name
@@ -102,6 +107,19 @@ async def _init_server(options: InitOptions, machine: str) -> None:
     context.note_overrides()
     if not options.quiet:
         print("To add a server, run 'skep node add USER@HOST'. To deploy a project, run 'skep up'.")
+
+
+async def _create_cluster(
+    server: Server, options: InitOptions, package: setup.Package | None, rules: firewall.Rules
+) -> None:
+    with_docker = servers.confirm_docker(server, yes=options.yes)
+    await servers.open_firewalls([Opening(server.host.name, rules, server)], yes=options.yes)
+    await servers.install(server, package, with_docker=with_docker)
+    with servers.step(server, "running 'skep init'"):
+        result = await setup.init(server.host, format_flags(options))
+    servers.relay_warnings(server, result)
+    for line in result.stdout.decode(errors="replace").splitlines():
+        print(printable(line), flush=True)
 
 
 def format_flags(options: InitOptions) -> list[str]:

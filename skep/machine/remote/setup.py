@@ -10,6 +10,7 @@ import msgspec
 
 from skep.domain.compatibility import is_same_series
 from skep.domain.identity import IssuedIdentity
+from skep.domain.rows.nodes import NodeRole
 from skep.errors import ErrorKind, OperationError
 from skep.machine.packages import PackageFile
 from skep.machine.remote import facts, firewall, sources
@@ -96,6 +97,15 @@ for manager in "$@"; do
 done
 """
 READ_AGENT_CONFIG = 'cat "${SKEP_ROOT:-}/etc/skep/agent.json"'
+# `skep init` writes manager.json after agent.json, and before it starts the agent.
+READ_JOINED_ROLE = r"""
+root=${SKEP_ROOT:-}
+if [ -e "$root/etc/skep/manager.json" ]; then
+    if grep -q '"joins": *true' "$root/etc/skep/manager.json"; then echo manager; fi
+elif [ -d "$root/var/lib/skep-agent/agent" ]; then
+    echo worker
+fi
+"""
 _SKEP = f'{_LOCK}skep "$@" 8>&-'
 _ADMIN = '"${SKEP_ROOT:-}/opt/skep/bin/python3" -P -m skep.machine.admin "$@"'
 
@@ -181,6 +191,12 @@ async def read_node_identity(host: Host) -> tuple[str, str]:
     """Return the node name and ID of a machine that has joined a cluster."""
     config = json.loads((await host.run(READ_AGENT_CONFIG, timeout_s=QUERY_DEADLINE_S)).stdout)
     return str(config["name"]), str(config["node_id"])
+
+
+async def read_joined_role(host: Host) -> NodeRole | None:
+    """Return a node's role, or None if it runs the manager that `skep init` has set up or begun."""
+    result = await host.run(READ_JOINED_ROLE, timeout_s=QUERY_DEADLINE_S)
+    return NodeRole(role) if (role := result.stdout.decode().strip()) else None
 
 
 async def add_firewall_rules(host: Host, commands: Sequence[str]) -> None:

@@ -237,6 +237,24 @@ def test_init_rejects_another_release_before_any_change(
     assert not machine.read("installed")
 
 
+def test_init_on_a_node_that_joined_changes_nothing(shell: Shell, machine: SshServer) -> None:
+    login = (f"{USER}@127.0.0.1", "-p", str(machine.port), "-i", str(machine.key), "--yes")
+    machine.write("release", __version__)
+    machine.write("etc/ufw/ufw.conf", "ENABLED=yes")
+    machine.write("etc/skep/agent.json", "{}")
+    machine.write("var/lib/skep-agent/agent/state", "")
+    assert shell.skep("init", *login) == 5
+    assert "is already a worker; to get access to its cluster, run this command" in shell.err
+
+    # Any manager can create an admin, for example after the first server was lost.
+    machine.write("etc/skep/manager.json", '{"joins": true}')
+    machine.write("opt/skep/bin/python3", "")
+    machine.write_program("opt/skep/bin/python3", "echo 'asked the manager' >&2; exit 1")
+    shell.skep("init", *login)
+    assert "asked the manager" in shell.err
+    assert not machine.read("rules")
+
+
 def test_upgrade_without_a_package_or_ssh_names_the_alternative(shell: Shell) -> None:
     assert shell.skep("upgrade --all") == 2
     assert "specify it with --package" in shell.err
