@@ -70,7 +70,7 @@ class _Clock:
 class _Caller:
     """Executes API calls synchronously."""
 
-    current = "127.0.0.1:7410"
+    current_host = "127.0.0.1"
 
     def __init__(self, engines: Engines, clock: _Clock) -> None:
         self.clock = clock
