@@ -30,6 +30,8 @@ from tests.support.sshd import PASSWORD, USER, SshServer, package, write_client,
 TOKEN = "SKEP-1-" + "x" * 86
 PEER_PORTS = "7410:7418,24007,49152:60999"
 
+needs_ssh = pytest.mark.host("ssh", "sshd")
+
 
 @pytest.fixture
 def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SshServer]:
@@ -70,6 +72,7 @@ def add_machine(
 
 
 @pytest.mark.slow
+@needs_ssh
 def test_add_installs_and_joins_a_machine_and_is_idempotent(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
@@ -97,6 +100,7 @@ def test_add_installs_and_joins_a_machine_and_is_idempotent(
 
 
 @pytest.mark.slow
+@needs_ssh
 def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: SshServer) -> None:
     machine.write("release", "0.9")
     assert add_machine(shell, machine, "--yes") == 0, shell.err
@@ -105,6 +109,7 @@ def test_add_with_manager_role_promotes_a_worker(shell: Shell, machine: SshServe
     assert shell.cluster.node("w1").desired_role is NodeRole.MANAGER
 
 
+@needs_ssh
 def test_secrets_appear_in_no_command_line_and_in_no_other_input(
     shell: Shell, machine: SshServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,6 +132,7 @@ def test_secrets_appear_in_no_command_line_and_in_no_other_input(
     assert not any(secret in machine.read("commands") for secret in (TOKEN[:20], "horse"))
 
 
+@needs_ssh
 def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
@@ -145,6 +151,7 @@ def test_unknown_host_key_needs_confirmation_and_changed_key_is_rejected(
     assert not machine.logins
 
 
+@needs_ssh
 def test_questions_precede_all_changes_and_can_be_declined(
     shell: Shell, machine: SshServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +180,7 @@ def test_questions_precede_all_changes_and_can_be_declined(
 
 
 @pytest.mark.parametrize(("program", "code"), [("podman", 0), ("dockerd", 5)])
+@needs_ssh
 def test_existing_engine_is_left_alone(
     shell: Shell, machine: SshServer, program: str, code: int
 ) -> None:
@@ -182,6 +190,7 @@ def test_existing_engine_is_left_alone(
     assert not machine.read("installed")
 
 
+@needs_ssh
 def test_unread_input_is_not_executed_and_errors_are_relayed(
     shell: Shell, machine: SshServer
 ) -> None:
@@ -228,6 +237,7 @@ def test_init_forwards_or_rejects_every_flag(shell: Shell) -> None:
         assert f"{flag} cannot be used with USER@HOST" in shell.err
 
 
+@needs_ssh
 def test_init_rejects_another_release_before_any_change(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
@@ -237,6 +247,7 @@ def test_init_rejects_another_release_before_any_change(
     assert not machine.read("installed")
 
 
+@needs_ssh
 def test_init_on_a_node_that_joined_changes_nothing(shell: Shell, machine: SshServer) -> None:
     login = (f"{USER}@127.0.0.1", "-p", str(machine.port), "-i", str(machine.key), "--yes")
     machine.write("release", __version__)
@@ -261,6 +272,7 @@ def test_upgrade_without_a_package_or_ssh_names_the_alternative(shell: Shell) ->
 
 
 @pytest.mark.slow
+@needs_ssh
 def test_all_preflight_failures_are_reported_before_any_change(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
@@ -273,6 +285,7 @@ def test_all_preflight_failures_are_reported_before_any_change(
     assert not machine.read("joined") + machine.read("installed")
 
 
+@needs_ssh
 def test_conflicting_route_is_reported_before_the_installation(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
@@ -289,6 +302,7 @@ def test_conflicting_route_is_reported_before_the_installation(
     assert "--ingress-subnet 172.16." in shell.err
 
 
+@needs_ssh
 def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: SshServer) -> None:
     machine.write("release", "0.9")
     (machine.root / "etc/skep").mkdir(parents=True)
@@ -298,6 +312,7 @@ def test_node_of_another_cluster_is_not_modified(shell: Shell, machine: SshServe
     assert not machine.read("joined")
 
 
+@needs_ssh
 def test_invalid_arguments_and_unreachable_host(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
@@ -318,6 +333,7 @@ def test_clock_skew_excludes_the_round_trip_time(clock_s: int, ahead_s: int) -> 
     assert (machine_facts.clock_skew_s, machine_facts.release) == (ahead_s, "0.9")
 
 
+@needs_ssh
 def test_cloud_init_script_joins_the_cluster(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:

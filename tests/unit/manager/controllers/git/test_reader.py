@@ -146,6 +146,7 @@ def test_certificates_are_verified(server: GitServer, tmp_path: Path) -> None:
     assert server.authorizations == []
 
 
+@pytest.mark.host("ssh", "sshd")
 def test_host_key_is_reported_and_pinned(tmp_path: Path) -> None:
     machine = sshd.SshServer(tmp_path)
     actual, other = machine.host_key, sshd.write_key(tmp_path / "other")
