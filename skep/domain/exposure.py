@@ -26,19 +26,14 @@ def find_withheld(service: Service, predecessors: Iterable[Service]) -> Exposure
 
     `predecessors` must include all services of its stack that have a handover.
     """
-    gains = [
-        (old.handover, successor.gains)
+    parts = [
+        successor.gains
         for old in predecessors
-        if old.handover and not old.is_removing and old.stack_id == service.stack_id
+        if old.handover and not (old.handover.is_switched or old.is_removing)
+        if old.stack_id == service.stack_id
         for successor in old.handover.successors
         if successor.name == service.name
     ]
-    waiting = [(handover, part) for handover, part in gains if not handover.is_switched]
-    # All predecessors with routes for a host name the same gains, but may switch separately. The
-    # first switch applies them, except those that another predecessor still serves.
-    moved = {key for handover, part in gains if handover.is_switched for key in part.requests}
-    moved.difference_update(*(handover.released.requests for handover, _ in waiting))
-    parts = [subtract(part, Exposure(requests=tuple(moved))) for _, part in waiting]
     if (own := service.handover) is not None:
         parts += (own.withheld, _find_handed_over(own)) if own.is_switched else (own.withheld,)
     return combine(parts)

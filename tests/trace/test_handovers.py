@@ -680,6 +680,21 @@ def test_a_protected_route_stays_while_its_service_is_renamed_with_downtime(stag
     assert client.seen[rule] == ["admin", "back (down)", "back"]
 
 
+def test_a_rollback_of_a_rename_with_downtime_restores_a_protected_route_at_once(
+    stage: Stage,
+) -> None:
+    """Until "admin" is healthy, the broader route of "web" would serve the path to anyone."""
+    rule, web = f"{HOST} && PathPrefix(`/admin`)", app("web", routes=(ROUTE,))
+    policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
+    client = start(stage, [rule], web, protect(app("admin", update=policy), rule))
+    deploy(stage, web, protect(app("back", CRASHING, update=policy), rule))
+    run(stage, 8)
+    stage.advance(400)
+    run(stage, 8, stalled=("admin",))
+    assert client.seen[rule][-1] == "admin (down)"
+    finish(stage, UpdateState.ROLLBACK_COMPLETED)
+
+
 def test_jobs_that_share_storage_are_renamed_together(stage: Stage) -> None:
     for names in ("ab", "cd"):
         jobs = (app(name, mounts=(DATA,), mode=ServiceMode.REPLICATED_JOB) for name in names)

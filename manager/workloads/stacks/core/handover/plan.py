@@ -29,7 +29,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.workloads.stacks.core.handover import storage
-from skep.manager.workloads.stacks.core.handover.steps import is_handover_of
+from skep.manager.workloads.stacks.core.handover.steps import is_handover_of, pass_on_routes
 from skep.manager.workloads.stacks.core.releases.records import list_services
 
 # The topic of all candidates that have routes.
@@ -88,7 +88,7 @@ def plan_rollback(
     storage.return_locations(tx, spec, [service for service in services if service.name in pruned])
     planner = _Planner(tx, services, spec, pruned, {})
     services = [service for service in services if not is_handover_of(service, others)]
-    handovers = {}
+    handovers, stopped = {}, []
     for service in services:
         handover = planner.plan(service)
         may_serve = handover.successors and not any(n.is_stop_first for n in handover.successors)
@@ -97,7 +97,11 @@ def plan_rollback(
             handovers[service.name] = replace(handover, successors=tuple(kept))
         elif may_serve and not storage.must_return_storage(tx, spec, service):
             handovers[service.name] = handover
+        else:
+            stopped.append(replace(service, handover=handover))
     _write(tx, services, handovers)
+    for service in stopped:
+        pass_on_routes(tx, service)
     return handovers.keys() & set(pruned)
 
 

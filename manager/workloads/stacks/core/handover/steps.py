@@ -61,8 +61,27 @@ def retire(tx: Transaction, old: Service) -> None:
     if old.is_removing:
         return
     _pass_on_claims(tx, old)
-    _pass_on_routes(tx, old)
+    pass_on_routes(tx, old)
     mark_removed(tx, _pass_on_vips(tx, old))
+
+
+def pass_on_routes(tx: Transaction, old: Service) -> None:
+    """Give the successors their routes, because a service switches or is removed.
+
+    Every service with routes for the host withholds them, which would leave their requests to a
+    broader route. From now on, each withholds only the routes that it hands over itself.
+    """
+    gained = {new.name: set(new.gains.requests) for new in old.list_successors()}
+    for row in list_services(tx, old.stack_id or "") if any(gained.values()) else ():
+        if (handover := row.handover) is None or row.id == old.id:
+            continue
+        successors = []
+        for new in handover.successors:
+            moved = gained.get(new.name, set()).difference(handover.released.requests)
+            gains = subtract(new.gains, Exposure(requests=tuple(moved)))
+            successors.append(replace(new, gains=gains))
+        if (changed := replace(handover, successors=tuple(successors))) != handover:
+            tx.update(replace(row, handover=changed))
 
 
 def is_awaited(view: View, service: Service) -> bool:
@@ -114,6 +133,7 @@ def _advance(
         return
     if is_switched and not handover.is_switched:
         _pass_on_claims(tx, old)
+        pass_on_routes(tx, old)
     delays_update = handover.delays_update and not may_stop
     advanced = replace(handover, is_switched=is_switched, delays_update=delays_update)
     if advanced != handover:
@@ -234,27 +254,6 @@ def _pass_on_claims(tx: Transaction, old: Service) -> None:
         claims |= {claim.requests: claim for claim in released if claim.requests in requests}
         if (inherited := tuple(claims[key] for key in sorted(claims))) != new.claims:
             tx.update(replace(new, claims=inherited))
-
-
-def _pass_on_routes(tx: Transaction, old: Service) -> None:
-    """Stop the other handovers from withholding the routes that a retiring service hands over.
-
-    Otherwise, a broader route would get their requests until the successor is ready. A switch has
-    the same effect (see `find_withheld`), but this service's row is about to be deleted.
-    """
-    gained = {new.name: new.gains.requests for new in old.list_successors()}
-    if not any(gained.values()):
-        return
-    rows = (row for row in list_services(tx, old.stack_id or "") if row.id != old.id)
-    others = [(row, row.handover) for row in rows if row.handover and not row.is_removing]
-    kept = {key for _, handover in others for key in handover.released.requests}
-    for row, handover in others:
-        successors = []
-        for new in handover.successors:
-            moved = tuple(key for key in gained.get(new.name, ()) if key not in kept)
-            successors.append(replace(new, gains=subtract(new.gains, Exposure(requests=moved))))
-        if (changed := replace(handover, successors=tuple(successors))) != handover:
-            tx.update(replace(row, handover=changed))
 
 
 def _pass_on_vips(tx: Transaction, old: Service) -> Service:
