@@ -695,6 +695,33 @@ def test_a_rollback_of_a_rename_with_downtime_restores_a_protected_route_at_once
     finish(stage, UpdateState.ROLLBACK_COMPLETED)
 
 
+@pytest.mark.parametrize("is_watched", [False, True], ids=["rollout", "watch"])
+@pytest.mark.parametrize("path", ["/admin", "/adm"])
+def test_a_partial_rollback_does_not_remove_a_route_that_a_retained_service_has_given_up(
+    stage: Stage, path: str, is_watched: bool
+) -> None:
+    """The broader route of "web" would serve the path to anyone until the next deploy."""
+    old, new = (f"{HOST} && PathPrefix(`{prefix}`)" for prefix in ("/admin", path))
+    first, second = (app("web", version, routes=(ROUTE,), mounts=(DATA,)) for version in (1, 2))
+    client = start(stage, [new], protect(first, old), app("other"))
+    deploy(stage, second, protect(app("admin"), new), app("other", 2 if is_watched else CRASHING))
+    run(stage, 16, stalled=() if is_watched else ("other",))
+    if is_watched:
+        finish(stage)
+        crash(stage, "other.1")
+    run(stage)
+    assert (stack_update(stage).state, client.seen[new][-1]) == (UpdateState.PAUSED, "admin")
+    assert "admin takes over traffic from web" in stack_update(stage).message
+
+
+def test_a_partial_rollback_ignores_traffic_that_no_service_takes_over(stage: Stage) -> None:
+    start(stage, [], app("db", ports=(ADMIN,), mounts=(DATA,)), app("web"))
+    deploy(stage, app("db", 2, mounts=(DATA,)), app("web", CRASHING, ports=(HTTP,)))
+    run(stage, 16, stalled=("web",))
+    finish(stage, UpdateState.ROLLBACK_COMPLETED)
+    assert [version_of(stage, task) for task in running(stage, "db")] == [2]
+
+
 def test_jobs_that_share_storage_are_renamed_together(stage: Stage) -> None:
     for names in ("ab", "cd"):
         jobs = (app(name, mounts=(DATA,), mode=ServiceMode.REPLICATED_JOB) for name in names)

@@ -6,7 +6,7 @@ because a renamed service takes its `pre_start` jobs along, and all of them moun
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence, Set
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_overlap
@@ -16,7 +16,7 @@ from skep.domain.groups import find_groups
 from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandover, Successor
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
-from skep.domain.rows.releases import list_on_trial
+from skep.domain.rows.releases import SpecChange, list_on_trial
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import DependencyGraph, find_reachable
@@ -103,6 +103,18 @@ def plan_rollback(
     for service in stopped:
         pass_on_routes(tx, service)
     return handovers.keys() & set(pruned)
+
+
+def find_taker(old: ServiceSpec, new: ServiceSpec, changes: Iterable[SpecChange]) -> str:
+    """Return a service whose change gains traffic that another gives up from `old` to `new`."""
+    lost = subtract(get_declared(old), get_declared(new))
+    for change in changes:
+        before, after = (
+            get_declared(s) if s else Exposure() for s in (change.before, change.after)
+        )
+        if not _select(subtract(after, before), lost).is_empty:
+            return change.name
+    return ""
 
 
 def _write(tx: Transaction, services: Sequence[Service], handovers: Handovers) -> None:

@@ -169,11 +169,13 @@ class _Rollback:
         if self._restoration.conflict:
             return self._restoration.conflict
         tx, names = self._tx, [change.name for change in self._changes]
+        earlier = {change.name: change.before for change in self._failed.changes}
         for row in (self._services[name] for name in self._retained):
-            has_heir = any(name in self._targets for name in row.heirs)
-            is_giving = has_heir or (row.handover and not row.handover.retained.is_empty)
-            if is_giving or is_awaited(tx, row):
+            if any(name in self._targets for name in row.heirs) or is_awaited(tx, row):
                 return f"the handover of {row.name} has not finished"
+            old, new = earlier[row.name], self._targets[row.name].spec
+            if old and (taker := handover_plan.find_taker(old, new, self._changes)):
+                return f"{taker} takes over traffic from {row.name}"
             change = SpecChange(name=row.name, before=self._targets[row.name].spec, after=row.spec)
             if rival := undo.find_rival(tx, self._stack, (change,)):
                 return rival
