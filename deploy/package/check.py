@@ -18,6 +18,7 @@ import json
 import os
 import platform
 import re
+import secrets
 import shutil
 import signal
 import subprocess
@@ -49,6 +50,7 @@ TOOLS = {"debootstrap": "debootstrap", "systemd-nspawn": "systemd-container"}
 ARM64_TOOLS = {"qemu-aarch64-static": "qemu-user-static"}
 UNITS = ("skep-netproxy", "skep-launcher", "skep-agent", "skep-manager")
 ADDRESS = "10.99.0.1"
+CGROUP_ROOTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
 DEADLINE_S, SETTLE_S = 180.0, 15.0
 # A unique command line, used to find the task's process.
 TASK = ("sleep", f"98765.{os.getpid()}")
@@ -139,8 +141,15 @@ class NspawnMachine:
             "--drop-capability=CAP_SYS_TIME",
             "--boot",
         )
+        # In a shared cgroup, each machine's systemd deletes the empty cgroups of the other
+        # machines, and units with the same name then fail to start.
+        roots = (path for path in CGROUP_ROOTS if Path(path, "cgroup.procs").exists())
+        name = f"skep-package-{secrets.token_hex(4)}"
+        self._cgroups = [f"{path}/{name}" for path in roots]
+        script = "".join(f"mkdir {path}; echo $$ >{path}/cgroup.procs; " for path in self._cgroups)
+        command = ("systemd-nspawn", *options, f"--directory={root}", "--console=pipe")
         self._nspawn = subprocess.Popen(
-            ("systemd-nspawn", *options, f"--directory={root}", "--console=pipe"),
+            ("sh", "-ec", f'{script}exec "$@"', "sh", *command),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -181,6 +190,7 @@ class NspawnMachine:
         """Shut the machine down."""
         self._nspawn.terminate()
         self._nspawn.wait()
+        run("find", *self._cgroups, "-depth", "-type", "d", "-delete", check=False)
 
 
 def repackage(package: Path, release: str, work: Path) -> Path:
@@ -311,7 +321,8 @@ def check_machine(machine: NspawnMachine, releases: tuple[str, str]) -> None:
     task, before = task_pid(), machine.pids()
     first, second = releases
 
-    machine("dpkg", "--install", f"/root/skep_{first}.deb")
+    output = machine("dpkg", "--install", f"/root/skep_{first}.deb")
+    assert "skep: " not in output, output
     after = machine.pids()
     # The launcher exits when it is idle.
     running = [unit for unit in UNITS if unit != "skep-launcher" or after[unit] != "0"]
