@@ -74,6 +74,7 @@ async def _init_server(options: InitOptions, machine: str) -> None:
         # Behind NAT, a manager's connections to itself can come from its public address.
         peers=firewall.list_public_hosts(location),
         is_new=True,
+        has_storage=options.storage,
         wireguard_port=options.wireguard_port or WIREGUARD_PORT,
     )
     async with contextlib.AsyncExitStack() as stack:

@@ -15,7 +15,7 @@ from skep.domain.rows.nodes import Node, parse_overlay_ports
 
 UFW, FIREWALLD = "ufw", "firewalld"
 _CONTROL_PORT = str(CONTROL_PORT)
-# Shared storage can be enabled later, by a command that does not change firewalls.
+# The range overlaps the ephemeral ports, on which any process may listen.
 _STORAGE_PORTS = ("24007", "49152-60999")
 _WEB_PORTS = ("80", "443")
 # firewall-cmd's exit code for a zone or a policy that already exists.
@@ -49,13 +49,15 @@ class Rules(NamedTuple):
     is_manager: bool = False
     has_peers_behind_nat: bool = False
     """Whether some nodes of a mesh connect from addresses that are unknown and can change."""
+    has_storage: bool = False
+    """Whether the cluster has built-in shared storage."""
     wireguard_port: int = WIREGUARD_PORT
 
     @property
     def peer_ports(self) -> dict[str, tuple[str, ...]]:
         """The ports and ranges that are open to `peers`, by protocol."""
         return {
-            "tcp": ("7410-7418", *_STORAGE_PORTS),
+            "tcp": ("7410-7418", *(_STORAGE_PORTS if self.has_storage else ())),
             "udp": (str(VXLAN_PORT), _CONTROL_PORT, str(self.wireguard_port)),
         }
 
@@ -107,6 +109,7 @@ def plan_join(candidate: Candidate, nodes: Sequence[Node]) -> tuple[Rules, dict[
     peers = [select_sources(list_addresses(node), node.description.mesh) for node in nodes]
     ports = (parse_overlay_ports(node.description.attributes).wireguard for node in nodes)
     common = Rules(
+        has_storage=any(node.storage_role for node in nodes),
         wireguard_port=next((port for port in ports if port != WIREGUARD_PORT), WIREGUARD_PORT),
     )
     others = common._replace(peers=tuple(own), has_peers_behind_nat=is_behind_nat(own, location))

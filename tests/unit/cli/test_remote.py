@@ -28,7 +28,6 @@ from tests.support.inprocess.shell import Shell
 from tests.support.sshd import PASSWORD, USER, SshServer, package, write_client, write_key
 
 TOKEN = "SKEP-1-" + "x" * 86
-PEER_PORTS = "7410:7418,24007,49152:60999"
 
 needs_ssh = pytest.mark.host("ssh", "sshd")
 
@@ -171,12 +170,23 @@ def test_questions_precede_all_changes_and_can_be_declined(
     assert not machine.read("rules")
     assert "    ufw allow 80,443/tcp\n" in shell.err
     # The context does not reach the other nodes over SSH.
-    assert f"    ufw allow proto tcp from 10.1.2.3 to any port {PEER_PORTS}\n" in shell.err
+    assert "    ufw allow proto tcp from 10.1.2.3 to any port 7410:7418\n" in shell.err
 
     assert add_machine(shell, machine) == 0, shell.err
-    assert f"ufw allow proto tcp from 127.32.0.4 to any port {PEER_PORTS}\n" in machine.read(
-        "rules"
-    )
+    assert "ufw allow proto tcp from 127.32.0.4 to any port 7410:7418\n" in machine.read("rules")
+
+
+@needs_ssh
+def test_storage_ports_are_offered_once_storage_is_enabled(
+    shell: Shell, machine: SshServer
+) -> None:
+    machine.write("release", "0.9")
+    machine.write("etc/ufw/ufw.conf", "ENABLED=yes")
+    assert add_machine(shell, machine, "--yes") == 0, shell.err
+    assert "49152" not in machine.read("rules") + shell.err
+    shell.cluster.put(shell.cluster.node("w2"), storage_role="copy")
+    assert add_machine(shell, machine, "--yes") == 0, shell.err
+    assert "from 127.32.0.4 to any port 7410:7418,24007,49152:60999\n" in machine.read("rules")
 
 
 @pytest.mark.parametrize(("program", "code"), [("podman", 0), ("dockerd", 5)])
