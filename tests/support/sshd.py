@@ -27,6 +27,7 @@ START_S = 30.0
 TOOLS = "sh bash cat chmod cp date env flock grep head mkdir mktemp rm sed seq tail timeout touch"
 PROGRAMS = {
     "id": 'cat "$SKEP_ROOT/uid"',
+    "uname": 'if [ "$1" = -n ]; then cat "$SKEP_ROOT/hostname"; else echo x86_64; fi',
     "ip": 'if [ "$2" = get ]; then cat "$SKEP_ROOT/route"; else cat "$SKEP_ROOT/routes"; fi',
     "dpkg": '[ "$1" != --print-architecture ] || cat "$SKEP_ROOT/arch"',
     "dpkg-query": '[ -e "$SKEP_ROOT/release" ] && echo "installed $(cat "$SKEP_ROOT/release")"',
@@ -83,7 +84,7 @@ class SshServer:
         self.host_key = write_key(root / "host")
         write_key(self.key)
         (root / "bin").mkdir()
-        for name in (*TOOLS.split(), "uname", "wc"):
+        for name in (*TOOLS.split(), "wc"):
             (root / "bin" / name).symlink_to(shutil.which(name) or name)
         for name, text in PROGRAMS.items():
             self.write_program(f"bin/{name}", text)
@@ -98,6 +99,7 @@ class SshServer:
         )
         (root / "run/systemd/system").mkdir(parents=True)
         self.write("uid", "0")
+        self.write("hostname", "server")
         self.write("arch", "amd64")
         self.write("route", "127.0.0.1 dev eth0 src 10.1.2.3 uid 0")
 

@@ -21,6 +21,7 @@ from skep.domain.messages.joining import GetJoinTokenResponse
 from skep.domain.rows.nodes import RELEASE_ATTRIBUTE, Node, NodeRole, NodeState
 from skep.domain.rows.objects import Network
 from skep.errors import OperationError
+from skep.explain.node_removal import describe_name_conflict
 from skep.machine import mesh, pools
 from skep.machine.packages import read_package
 from skep.machine.remote import firewall, setup, ssh
@@ -52,6 +53,9 @@ def add(options: NodeAddOptions) -> None:
             toward = parse_address(invitation.managers[0])[0]
             server = await servers.connect(stack, destination, toward, accept_new_key=options.yes)
             package = servers.check(server, given, releases - {""})
+            # Once Skep is installed, the name may be this machine's, from an interrupted join.
+            if package is not None:
+                _check_name(server.host, options.name or server.facts.hostname, nodes)
             if not server.facts.is_node:
                 networks = [view.network for view in await cluster.networks.list()]
                 rows: list[Network | Node] = [*networks, *nodes]
@@ -84,6 +88,12 @@ def add(options: NodeAddOptions) -> None:
         print(f"{node.name} ({node.description.address}) is ready as {description}.")
 
     session.run(options, script)
+
+
+def _check_name(host: Host, name: str, nodes: Sequence[Node]) -> None:
+    """Raise Failure if a node has the name that the host would get."""
+    if node := next((node for node in nodes if node.name == name), None):
+        raise Failure(f"{host.name}: {describe_name_conflict(node)}", Exit.REFUSED)
 
 
 async def _plan_openings(

@@ -34,6 +34,7 @@ say uid "$(id -u)"
 say system "$(. /etc/os-release 2>/dev/null; echo "${PRETTY_NAME:-$(uname -s)}")"
 say arch "$(dpkg --print-architecture 2>/dev/null)"
 say machine "$(uname -m)"
+say hostname "$(uname -n)"
 say python "$(python3 -c 'import platform; print(platform.python_version())' 2>/dev/null)"
 if [ -S "$root/var/run/docker.sock" ]; then say docker "$(dockerd --version 2>/dev/null)."; fi
 # Setup completes an interrupted installation of the distribution's engine.
@@ -89,6 +90,8 @@ class Facts(NamedTuple):
     """The active firewall, if it is ufw or firewalld."""
     zone: str = ""
     """firewalld's zone of the interface that has `address`."""
+    hostname: str = ""
+    """The hostname without its domain, which is the default name of a node."""
 
 
 def read(text: str, started_at_s: float, finished_at_s: float) -> Facts | None:
@@ -119,6 +122,7 @@ def read(text: str, started_at_s: float, finished_at_s: float) -> Facts | None:
         has_podman="podman" in values,
         firewall=values.get("firewall", ""),
         zone=values.get("zone", ""),
+        hostname=values.get("hostname", "").partition(".")[0],
     )
 
 

@@ -76,13 +76,13 @@ def test_add_installs_and_joins_a_machine_and_is_idempotent(
     shell: Shell, machine: SshServer, tmp_path: Path
 ) -> None:
     deb = package(tmp_path / "skep.deb")
-    assert add_machine(shell, machine, "--package", deb, "--name", "w1", "--yes") == 0, shell.err
+    assert add_machine(shell, machine, "--package", deb, "--name", "new", "--yes") == 0, shell.err
     assert shell.out == "w1 (127.32.0.4) is ready as a worker.\n"
     assert "docker.io ca-certificates docker-cli" in machine.read("installed")
     assert "docker-buildx" not in machine.read("installed")
     assert "Skep not installed" in shell.err
     assert (machine.root / "skep.deb").read_bytes() == Path(deb).read_bytes()
-    assert machine.read("joined") == f"join - 127.0.0.1:{machine.port} --name w1\n"
+    assert machine.read("joined") == f"join - 127.0.0.1:{machine.port} --name new\n"
     assert machine.read("token") == f"{TOKEN[:-1]}w\n"
     assert machine.logins == ["sh"]
 
@@ -310,6 +310,19 @@ def test_conflicting_route_is_reported_before_the_installation(
     assert "overlaps this machine's route to 10.0.0.0/8 on tun0" in shell.err
     assert not machine.read("installed")
     assert "--ingress-subnet 172.16." in shell.err
+
+
+@pytest.mark.parametrize(("hostname", "flags"), [("w1.example.org", ()), ("new", ("--name", "w1"))])
+@needs_ssh
+def test_name_conflict_is_reported_before_any_change(
+    shell: Shell, machine: SshServer, tmp_path: Path, hostname: str, flags: tuple[str, ...]
+) -> None:
+    machine.write("etc/ufw/ufw.conf", "ENABLED=yes")
+    machine.write("hostname", hostname)
+    deb = package(tmp_path / "skep.deb")
+    assert add_machine(shell, machine, "--yes", "--package", deb, *flags) == 5
+    assert "127.0.0.1: a node named 'w1' already exists" in shell.err
+    assert not machine.read("installed") + machine.read("rules")
 
 
 @needs_ssh

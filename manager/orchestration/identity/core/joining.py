@@ -12,7 +12,7 @@ from skep.domain.rows.authority import Authority, Certificate, Revocation, ident
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Cluster
 from skep.errors import CallError, Code, Rejected
-from skep.explain.node_removal import advise_removal
+from skep.explain.node_removal import describe_name_conflict
 from skep.manager.database.rpc.errors import already_exists, failed_precondition
 from skep.manager.database.store.core.tables import Tables, View
 from skep.manager.database.store.core.transaction import Transaction
@@ -80,12 +80,7 @@ def validate_new_node(view: View, node_id: NodeId, name: str) -> None:
         )
     existing = view.named(Node, name)
     if existing is not None and existing.id != node_id:
-        removal = advise_removal(existing)
-        raise already_exists(
-            f"a node named {name!r} already exists ({existing.state.value}, "
-            f"{existing.description.address}); join with --name OTHER, or run "
-            f"'{removal.render()}' first if it was this machine"
-        )
+        raise already_exists(describe_name_conflict(existing))
 
 
 def check_machine(view: View, address: str) -> None:
