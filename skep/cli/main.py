@@ -53,8 +53,8 @@ def _run(arguments: Sequence[str]) -> int:
         handler, options = command_line.parse(arguments)
         handler(options)
         sys.stdout.flush()
-    except KeyboardInterrupt:
-        message = "interrupted; the cluster will continue to process the request"
+    except KeyboardInterrupt as interrupt:
+        message = "; ".join(("interrupted", *getattr(interrupt, "__notes__", ())))
         return _report_failure(Failure(message, Exit.INTERRUPTED))
     except BrokenPipeError:
         # The reader of the pipe, such as head, has exited. Python flushes stdout again on exit, so

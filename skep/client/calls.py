@@ -116,12 +116,19 @@ class Caller:
         self._index = 0
         self._refreshed_at: float | None = None
         self.on_first_write: Callable[[], Awaitable[None]] | None = None
+        self.has_written = False
+        """Whether a call that can change the cluster has been started."""
 
     async def prepare_write(self) -> None:
         """Await `on_first_write`, unless that has been done."""
         callback, self.on_first_write = self.on_first_write, None
         if callback is not None:
             await callback()
+
+    async def _prepare(self, method: str, request: Struct) -> None:
+        if is_write(method, request):
+            await self.prepare_write()
+            self.has_written = True
 
     async def check_upgraded(self) -> None:
         """Raise FailedPrecondition before a request with options that 0.4.0 would ignore."""
@@ -154,8 +161,7 @@ class Caller:
         Raises:
             ClientError: The request was rejected, or the deadline passed.
         """
-        if is_write(method, request):
-            await self.prepare_write()
+        await self._prepare(method, request)
         if hasattr(request, "paginate"):
             return await self._call_paged(service, method, request, response_type, deadline_s)
         attempts = _Attempts(self, deadline_s)
@@ -167,8 +173,7 @@ class Caller:
         """Like `call`, for a method that waits for another machine. One attempt may take all
         of `deadline_s`.
         """
-        if is_write(method, request):
-            await self.prepare_write()
+        await self._prepare(method, request)
         # Select a responsive manager first, because a hung one would consume the deadline.
         await self.call("GetCluster", GetClusterRequest(), GetClusterResponse)
         attempts = _Attempts(self, deadline_s, limit_s=deadline_s)
@@ -225,8 +230,7 @@ class Caller:
 
     async def open(self, method: str, request: Struct, *, service: str = SERVICE) -> Stream:
         """Open a stream and send the request on it. Raises ClientError on failure."""
-        if is_write(method, request):
-            await self.prepare_write()
+        await self._prepare(method, request)
         data = _encode_request(request)
         attempts = _Attempts(self, None)
         while True:

@@ -45,8 +45,10 @@ def run(options: ClusterOptions, script: Script) -> None:
     user = expiry.read(identity)
     if user is not None:
         expiry.check(user, identity)
+    has_written = False
 
     async def run_script() -> None:
+        nonlocal has_written
         async with client.connect(
             addresses, identity=identity, deadline_s=CALL_DEADLINE_S
         ) as cluster:
@@ -59,12 +61,17 @@ def run(options: ClusterOptions, script: Script) -> None:
                     await short_names.resolve_options(cluster, options)
                 await script(cluster)
             finally:
+                has_written = get_caller(cluster).has_written
                 record_failover(target, cluster)
             for message in get_caller(cluster).login_errors.values():
                 note(f"skep: warning: {message}")
 
     try:
         asyncio.run(run_script())
+    except KeyboardInterrupt as interrupt:
+        if has_written:
+            interrupt.add_note("the cluster will continue to process the request")
+        raise
     except Failure as failure:
         flags = contextfile.cluster_flags(options)
         failure.steps = tuple(
@@ -72,19 +79,21 @@ def run(options: ClusterOptions, script: Script) -> None:
         )
         raise
     except client.Unavailable as error:
-        if not error.reachable or stale or not isinstance(options, StaleOptions):
-            if not target.context:
-                raise
-            hint = "run 'skep context show' to see its addresses"
-            message = f"context '{target.context}': {error}; {hint}"
-            raise Failure(message, Exit.UNREACHABLE) from None
-        hint = "use --stale to read possibly outdated data"
-        raise Failure(f"{error}; {hint}", Exit.UNREACHABLE) from None
+        raise _add_hint(error, options, target) from None
     fastpath.cache_connection(options, Access(_reload_addresses(target, addresses), identity))
     if user is not None:
         expiry.warn(user)
     if stale:
         note("skep: note: this data comes from a single manager and may be outdated")
+
+
+def _add_hint(error: client.Unavailable, options: ClusterOptions, target: Target) -> Exception:
+    if error.reachable and isinstance(options, StaleOptions) and not options.stale:
+        return Failure(f"{error}; use --stale to read possibly outdated data", Exit.UNREACHABLE)
+    if not target.context:
+        return error
+    hint = "run 'skep context show' to see its addresses"
+    return Failure(f"context '{target.context}': {error}; {hint}", Exit.UNREACHABLE)
 
 
 def record_failover(target: Target, cluster: Cluster) -> None:

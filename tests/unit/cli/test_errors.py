@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 import socket
 import subprocess
 import sys
@@ -236,6 +237,26 @@ def test_ctrl_c_exits_without_a_traceback(shell: Shell, monkeypatch: pytest.Monk
 
     monkeypatch.setattr("skep.cli.commands.version.show", interrupted)
     assert shell.skep("version") == 130
+    assert shell.err == "skep: error: interrupted\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "method", "note"),
+    [
+        ("service ls", "ListServices", ""),
+        (
+            "network create shop",
+            "CreateNetwork",
+            "; the cluster will continue to process the request",
+        ),
+    ],
+)
+def test_ctrl_c_mentions_the_cluster_only_after_a_write(
+    shell: Shell, line: str, method: str, note: str
+) -> None:
+    shell.cluster.transport.before(method, lambda: signal.raise_signal(signal.SIGINT))
+    assert shell.skep(line) == 130
+    assert shell.err == f"skep: error: interrupted{note}\n"
 
 
 # ---------------------------------------------------------------------------- miscellaneous
