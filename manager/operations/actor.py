@@ -46,10 +46,13 @@ class OperationController(Reconciler):
 
     kinds = frozenset((Operation, Service, Task))
 
-    def __init__(self, execs: ExecProxy, mailbox: Mailbox[Hashable], term: int) -> None:
+    def __init__(
+        self, execs: ExecProxy, mailbox: Mailbox[Hashable], term: int, elected_at: float
+    ) -> None:
+        """`elected_at` is the `Env.now()` of the term's start. This actor may start much later."""
         super().__init__(execs.env, mailbox, execs.store, term)
         self._execs = execs
-        self._started_at = execs.env.now()
+        self._elected_at = elected_at
         self._jobs: dict[str, _RunningJob] = {}
         # The names of the services that each unfinished operation claims.
         self._services: dict[str, set[str]] = {}
@@ -104,7 +107,7 @@ class OperationController(Reconciler):
         facts = LeaderFacts(
             node_id=leader.node_id,
             unreachable=leader.unreachable_managers(),
-            leading_ns=int((self.env.now() - self._started_at) * SECOND_NS),
+            leading_ns=int((self.env.now() - self._elected_at) * SECOND_NS),
             silent_ns=(lambda task: None) if dispatcher is None else dispatcher.silent_ns,
             learners=leader.learners(),
             releases=leader.releases,

@@ -61,6 +61,7 @@ def list_optional_children(
 
     check_keys = key_queue("image-checks")
     create_checker = partial(_create_image_checker, execs, check_keys, term)
+    create_operations = partial(_create_operations, execs.env.now())
     return [
         Child("image-checks", check_keys, create_checker, partial(_wait_for_image_checks, execs)),
         defer("relay", _create_relay_selector, {Cluster: lambda cluster: cluster.mesh_mtu}),
@@ -71,7 +72,7 @@ def list_optional_children(
         defer("autoscaler", _create_autoscaler, {Service: _needs_autoscaler}),
         defer("auto-update", partial(_create_auto_updater, connect), {Service: _follows_tag}),
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
-        defer("operations", _create_operations, {Operation: lambda row: not row.is_finished}),
+        defer("operations", create_operations, {Operation: lambda row: not row.is_finished}),
         defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
         defer("retention", _create_reaper, _RETENTION_FILTERS),
@@ -179,10 +180,10 @@ def _create_sleep_controller(execs: ExecProxy, keys: _Keys, term: int) -> Actor[
     return SleepController(execs, keys, term)
 
 
-def _create_operations(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
+def _create_operations(elected_at: float, execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:
     from skep.manager.operations.actor import OperationController
 
-    return OperationController(execs, keys, term)
+    return OperationController(execs, keys, term, elected_at)
 
 
 def _create_reaper(execs: ExecProxy, keys: _Keys, term: int) -> Actor[Any]:

@@ -1,4 +1,4 @@
-"""Tests for the package files that `skep upgrade` reads."""
+"""Tests for the start of `skep upgrade`, and the package files that it reads."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.errors import OperationError
 from skep.machine.packages import read_package
 from tests.support.debs import write_package
+from tests.support.inprocess.shell import Shell, call
 
 
 def test_read_package_returns_release_and_architecture(tmp_path: Path) -> None:
@@ -49,3 +51,12 @@ def test_zstd_package_is_read_with_dpkg(tmp_path: Path, monkeypatch: pytest.Monk
         monkeypatch.setattr(shutil, "which", lambda _: None)
         with pytest.raises(OperationError, match="such as zstd, and dpkg-deb is not installed"):
             read_package(file)
+
+
+def test_first_operation_of_a_term_does_not_wait_for_an_election(shell: Shell) -> None:
+    shell.cluster.start_agent("m1")
+    shell.cluster.advance(60)
+    call(shell, lambda cluster: cluster.nodes.upgrade("9.9", {"amd64": b"x"}, nodes=["m1"]))
+    shell.cluster.advance(1)
+    [operation] = shell.cluster.all(Operation)
+    assert operation.phase is OperationPhase.PREPARING, operation.waiting_for

@@ -208,7 +208,8 @@ class Harness:
         self._start_controller()
 
     def _start_controller(self) -> None:
-        controller = OperationController(self.execs[0], key_queue("operations"), 1)
+        execs = self.execs[0]
+        controller = OperationController(execs, key_queue("operations"), 1, execs.env.now())
         self._controller = self.execs[0].env.spawn("operations", controller.run())
 
     async def change_leader(self) -> None:

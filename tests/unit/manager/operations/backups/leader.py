@@ -90,7 +90,9 @@ class Leader:
     def start(self) -> None:
         scheduler = BackupScheduler(adapter.create_context(self.execs, 1), key_queue("backups"))
         self.env.spawn("backups", scheduler.run())
-        controller = OperationController(self.execs, key_queue("operations"), 1)
+        controller = OperationController(
+            self.execs, key_queue("operations"), 1, self.execs.env.now()
+        )
         self.env.spawn("operations", controller.run())
 
     async def request(self, ref: str = "", *, check: bool = False) -> Operation:
