@@ -385,18 +385,18 @@ class _Attempts:
     def _ssh_error(self) -> ClientError:
         """Report every server, because each may have its own cause, and some may be workers."""
         errors = self._errors_by_address
-        answered = [at for at, error in errors.items() if error.details.get(FAILED_ADDRESS) != at]
+        reachable = [at for at, error in errors.items() if error.details.get(FAILED_ADDRESS) != at]
         message = "; ".join(
-            f"{at} is reachable, but {error.message}" if at in answered else error.message
+            f"{at} is reachable, but {error.message}" if at in reachable else error.message
             for at, error in errors.items()
         )
-        if not answered:
+        if not reachable:
             is_locked_out = all(LOGIN_FAILED in error.details for error in errors.values())
             details = {LOGIN_FAILED: "true"} if is_locked_out else {}
             return Unavailable(f"cannot reach a manager: {message}", details)
         unreachable = ",".join(_unreachable(self._caller.addresses, errors))
-        details = {"answered": answered[0], "unreachable": unreachable}
-        return Unavailable(message, errors[answered[0]].details | details)
+        details = {"answered": reachable[0], "unreachable": unreachable}
+        return Unavailable(message, errors[reachable[0]].details | details)
 
     def _is_identity_missing(self) -> bool:
         """Return whether every manager requires a client certificate, so retrying cannot help.
@@ -412,7 +412,7 @@ class _Attempts:
     def _timeout_error(self) -> ClientError:
         managers = self._caller.addresses
         addresses = ", ".join(managers)
-        answered, reason = explain_unavailability(managers, self._errors_by_address)
+        reachable, reason = explain_unavailability(managers, self._errors_by_address)
         detail = reason or (f"last error: {self._last_error.message}" if self._last_error else "")
         if self._may_be_applied:
             message = (
@@ -423,9 +423,11 @@ class _Attempts:
         if self._caller.uses_ssh and self._last_error:
             return self._ssh_error()
         details = dict(self._last_error.details) if self._last_error else {}
-        if answered:
+        if reachable:
             unreachable = ",".join(_unreachable(managers, self._errors_by_address))
-            return Unavailable(reason, details | {"answered": answered, "unreachable": unreachable})
+            return Unavailable(
+                reason, details | {"answered": reachable, "unreachable": unreachable}
+            )
         message = f"no manager at {addresses} accepted the request within {self._budget_s:g} s"
         return Unavailable(f"{message} ({detail})" if detail else message, details)
 

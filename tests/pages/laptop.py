@@ -53,10 +53,10 @@ class Laptop:
             **variables,
         }
 
-    def run(self, command: str, *answers: tuple[str, str], code: int = 0) -> str:
-        """Run a command, on a terminal if there are pairs of a prompt and its answer."""
+    def run(self, command: str, *replies: tuple[str, str], code: int = 0) -> str:
+        """Run a command, on a terminal if there are pairs of a prompt and its reply."""
         with closing(Shell(environ=self.environ, directory=str(self.home))) as shell:
-            keys = [KeyInput(prompt, f"{answer}\n") for prompt, answer in answers]
+            keys = [KeyInput(prompt, f"{reply}\n") for prompt, reply in replies]
             if keys:
                 result = shell.type(command, *keys, within_s=WITHIN_S)
             else:

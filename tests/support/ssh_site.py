@@ -66,7 +66,7 @@ class Site:
         (self.directory / "authorized_keys").write_text(f"{options} {key}")
 
     def count_connections(self) -> int:
-        """Return the number of SSH connections that have ended in a login or a denial."""
+        """Return the number of SSH connections that were accepted or denied."""
         log = (self.directory / "sshd.log").read_text()
         return log.count("Accepted publickey") + log.count("[preauth]")
 

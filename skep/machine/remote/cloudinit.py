@@ -40,10 +40,10 @@ WantedBy=multi-user.target
 """
 _INSTALL = """\
 if [ "$(dpkg-query -W -f '${{db:Status-Status}}' skep 2>/dev/null)" != installed ]; then
-    folder=$(mktemp -d /var/tmp/skep.XXXXXX)
-    trap 'rm -rf "$folder"' EXIT
-    chmod 0755 "$folder"
-    cd "$folder"
+    directory=$(mktemp -d /var/tmp/skep.XXXXXX)
+    trap 'rm -rf "$directory"' EXIT
+    chmod 0755 "$directory"
+    cd "$directory"
     python3 -c 'import sys, urllib.request as u; u.urlretrieve(sys.argv[1], "skep.deb")' {url}
 {check}    export DEBIAN_FRONTEND=noninteractive
     apt-get -q update || true
@@ -57,8 +57,8 @@ _CHECK = """\
 """
 _JOIN = """\
 for manager in {managers}; do
-    if skep join - "$manager"{flags} <{folder}/join-token; then
-        rm {folder}/join-token {folder}/join
+    if skep join - "$manager"{flags} <{directory}/join-token; then
+        rm {directory}/join-token {directory}/join
         systemctl disable --quiet skep-join
         exit 0
     fi
@@ -113,7 +113,7 @@ def user_data(
         check = _CHECK.format(digest=source.digest) if source.digest else ""
         script += _INSTALL.format(url=shlex.quote(source.url), check=check)
     quoted = "".join(f" {shlex.quote(flag)}" for flag in flags)
-    script += _JOIN.format(managers=shlex.join(managers), flags=quoted, folder=_CONFIG_DIR)
+    script += _JOIN.format(managers=shlex.join(managers), flags=quoted, directory=_CONFIG_DIR)
     return (
         _HEAD
         + "write_files:\n"

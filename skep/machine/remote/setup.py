@@ -32,13 +32,13 @@ _LOCK = f"exec 8>{facts.LOCK_FILE} && flock 8\n"
 _APT = r"""
 set -e
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 LC_ALL=C.UTF-8
-folder=$(mktemp -d /var/tmp/skep.XXXXXX)
-trap 'rm -rf "$folder"' EXIT
+directory=$(mktemp -d /var/tmp/skep.XXXXXX)
+trap 'rm -rf "$directory"' EXIT
 # A new machine often installs updates for minutes, and apt waits for only some of its locks.
 run() {
     for _ in $(seq 300); do
-        if "$@" >"$folder/log" 2>&1 </dev/null 8>&-; then return; fi
-        grep -Eq 'Could not get lock|locked by' "$folder/log" || break
+        if "$@" >"$directory/log" 2>&1 </dev/null 8>&-; then return; fi
+        grep -Eq 'Could not get lock|locked by' "$directory/log" || break
         sleep 2
     done
     return 1
@@ -49,7 +49,7 @@ install() {
     run "$@" || { run apt-get -q update || true; run "$@"; }
 }
 fail() {
-    grep -E '^(E:|dpkg: error| [a-z.]* : )' "$folder/log" | tail -n 3 >&2
+    grep -E '^(E:|dpkg: error| [a-z.]* : )' "$directory/log" | tail -n 3 >&2
     echo "$1" >&2
     exit 1
 }
@@ -60,14 +60,14 @@ INSTALL = (
     _LOCK
     + _APT
     + r"""
-cat "$1" >"$folder/skep.deb"
-if [ "$1" = - ] && [ "$(wc -c <"$folder/skep.deb")" -ne "$2" ]; then
+cat "$1" >"$directory/skep.deb"
+if [ "$1" = - ] && [ "$(wc -c <"$directory/skep.deb")" -ne "$2" ]; then
     echo "the package upload was incomplete; try again" >&2
     exit 1
 fi
 # apt reads the package as an unprivileged user.
-chmod 0755 "$folder"
-install --allow-downgrades "$folder/skep.deb" || fail "apt cannot install Skep's package"
+chmod 0755 "$directory"
+install --allow-downgrades "$directory/skep.deb" || fail "apt cannot install Skep's package"
 # Only backups and volume moves need these packages, and they report a missing one.
 install --no-upgrade restic rsync openssh-client || true
 """
@@ -194,7 +194,7 @@ async def read_node_identity(host: Host) -> tuple[str, str]:
 
 
 async def read_joined_role(host: Host) -> NodeRole | None:
-    """Return a node's role, or None if it runs the manager that `skep init` has set up or begun."""
+    """Return the role of a node that has joined, or None if `skep init` set it up, even partly."""
     result = await host.run(READ_JOINED_ROLE, timeout_s=QUERY_DEADLINE_S)
     return NodeRole(role) if (role := result.stdout.decode().strip()) else None
 

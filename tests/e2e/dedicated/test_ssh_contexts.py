@@ -136,7 +136,7 @@ def test_unshared_ssh_exits_with_the_command(laptop: Laptop, number: int) -> Non
 
 
 @pytest.mark.long
-def test_silent_server_is_left_for_good(site: Site, laptop: Laptop) -> None:
+def test_unresponsive_server_is_moved_to_the_end(site: Site, laptop: Laptop) -> None:
     with running(laptop, "service", "logs", "-f", "--tail", "1", "ticker") as process:
         first = int(read_line(process).split()[-1])
         site.servers.drop(f"ip daddr {HOSTS[0]}")
@@ -181,7 +181,7 @@ def test_settings_for_interactive_logins_do_not_interfere(laptop: Laptop) -> Non
 
 
 @pytest.mark.parametrize(
-    ("fault", "message"),
+    ("cause", "message"),
     [
         ("key", "Permission denied (publickey)"),
         ("host key", "REMOTE HOST IDENTIFICATION HAS CHANGED"),
@@ -190,16 +190,16 @@ def test_settings_for_interactive_logins_do_not_interfere(laptop: Laptop) -> Non
         ("no ssh", "ssh not found"),
     ],
 )
-def test_failure_is_reported_once(site: Site, laptop: Laptop, fault: str, message: str) -> None:
+def test_failure_is_reported_once(site: Site, laptop: Laptop, cause: str, message: str) -> None:
     laptop.import_context(site, site.addresses[:1])
-    if fault == "key":
+    if cause == "key":
         site.authorize('from="203.0.113.1"')
-    elif fault.endswith("host key"):
+    elif cause.endswith("host key"):
         with laptop.ssh_config.open("a") as config:
-            config.write("" if fault == "host key" else "StrictHostKeyChecking no\n")
+            config.write("" if cause == "host key" else "StrictHostKeyChecking no\n")
         other_key = (site.directory / "key.pub").read_text()
         (laptop.directory / "known_hosts").write_text(f"{HOSTS[0]} {other_key}")
-    elif fault == "forwarding":
+    elif cause == "forwarding":
         site.authorize("restrict")
     else:
         (laptop.directory / "ssh").unlink()
@@ -209,7 +209,7 @@ def test_failure_is_reported_once(site: Site, laptop: Laptop, fault: str, messag
     assert result.returncode != 0
     assert result.stderr.count(message) == 1, result.stderr
     assert site.count_connections() <= before + 1
-    if fault == "forwarding":
+    if cause == "forwarding":
         site.authorize()
         assert "ticker" in laptop.skep("service", "ls")
 
@@ -224,7 +224,7 @@ def test_prompts_use_the_terminal_and_suspend_the_deadline(site: Site, laptop: L
         config.write(f"Host {HOSTS[0]}\nProxyJump {HOSTS[1]}\n")
     terminal, device = pty.openpty()
 
-    def answer(prompt: bytes, delay_s: float) -> None:
+    def confirm(prompt: bytes, delay_s: float) -> None:
         text = b""
         while prompt not in text:
             assert select.select([terminal], [], [], 30)[0], text
@@ -239,8 +239,8 @@ def test_prompts_use_the_terminal_and_suspend_the_deadline(site: Site, laptop: L
     words = ("exec", "-i", "ticker", "cat")
     with laptop.start(*words, stderr=device, start_new_session=True, preexec_fn=attach) as process:
         try:
-            answer(b"(yes/no", 11)
-            answer(b"(yes/no", 0)
+            confirm(b"(yes/no", 11)
+            confirm(b"(yes/no", 0)
             assert process.communicate("from stdin", 30)[0] == "from stdin"
         finally:
             process.kill()

@@ -270,9 +270,9 @@ def test_init_on_a_node_that_joined_changes_nothing(shell: Shell, machine: SshSe
     # Any manager can create an admin, for example after the first server was lost.
     machine.write("etc/skep/manager.json", '{"joins": true}')
     machine.write("opt/skep/bin/python3", "")
-    machine.write_program("opt/skep/bin/python3", "echo 'asked the manager' >&2; exit 1")
+    machine.write_program("opt/skep/bin/python3", "echo 'called the manager' >&2; exit 1")
     shell.skep("init", *login)
-    assert "asked the manager" in shell.err
+    assert "called the manager" in shell.err
     assert not machine.read("rules")
 
 

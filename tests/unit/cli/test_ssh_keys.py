@@ -38,7 +38,7 @@ def test_private_key_is_converted_unless_it_is_encrypted(tmp_path: Path, kind: s
     ("lines", "expected"),
     [
         ("[git.example.org]:2222 {key}", True),
-        ("damaged\n*.example.org {key} comment", True),
+        ("malformed\n*.example.org {key} comment", True),
         ("git.example.org {other}\n[git.example.org]:2222 {key}", True),
         ("*.example.org,!git.example.org {key}", False),
         ("@cert-authority * {key}", False),
@@ -52,7 +52,7 @@ def test_host_key_is_compared_with_known_hosts(
 ) -> None:
     key, other = create_key(tmp_path / "key"), create_key(tmp_path / "other")
     (path := tmp_path / "known_hosts").write_text(lines.format(key=key, other=other) + "\n")
-    if "damaged" not in lines:
+    if "malformed" not in lines:
         keygen("-H", "-f", path)
     monkeypatch.setattr(ssh_keys, "KNOWN_HOSTS", (str(path),))
     if expected is not None:
