@@ -31,6 +31,7 @@ EMBEDDED_SCRIPTS = {
     "docker installation": setup.INSTALL_DOCKER,
     "find manager": setup.FIND_MANAGER,
     "read agent config": setup.READ_AGENT_CONFIG,
+    "read joined role": setup.READ_JOINED_ROLE,
     "package build": sources.BUILD,
     "joining": _join_script(),
     "move prologue": transfers._PROLOGUE,

@@ -77,6 +77,7 @@ class Laptop(Commands):
     def __init__(self, site: Site, host: Host, directory: Path, *, is_shared: bool) -> None:
         self.directory = directory
         self.host = host
+        self.is_shared = is_shared
         self.ssh_config = directory / "ssh_config"
         self.ssh_config.write_text(_SSH_CONFIG.format(directory=directory))
         shutil.copy(site.directory / "key", directory)

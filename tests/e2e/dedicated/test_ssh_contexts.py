@@ -161,7 +161,7 @@ def test_only_tunnel_is_reopened(site: Site, laptop: Laptop) -> None:
     before = site.count_connections()
     for process in [laptop.start("service", "ls") for _ in range(2)]:
         assert "ticker" in process.communicate()[0]
-    assert site.count_connections() == before + (1 if laptop.list_ssh_processes() else 2)
+    assert site.count_connections() == before + (1 if laptop.is_shared else 2)
 
 
 def test_server_without_a_manager_is_skipped(site: Site, laptop: Laptop) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from deploy.image import wheels
+from tests.support.inprocess.shell import Shell
 
 IMPORT_CLIENT = """
 import importlib, pkgutil
@@ -49,6 +50,10 @@ def run(script: str, hidden: list[str], home: Path) -> subprocess.CompletedProce
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
+def run_command(line: str, hidden: list[str], home: Path) -> subprocess.CompletedProcess[str]:
+    return run(f"from skep.cli.main import main; sys.exit(main({line.split()}))", hidden, home)
+
+
 @pytest.mark.slow
 def test_client_modules_load(foreign_modules: list[str], tmp_path: Path) -> None:
     assert {"pysyncobj", "uvloop", "asyncssh", "requests"} <= {*foreign_modules}
@@ -61,8 +66,7 @@ def test_client_modules_load(foreign_modules: list[str], tmp_path: Path) -> None
 def test_node_command_says_what_to_install(
     line: str, foreign_modules: list[str], tmp_path: Path
 ) -> None:
-    script = f"from skep.cli.main import main; sys.exit(main({line.split()}))"
-    result = run(script, foreign_modules, tmp_path)
+    result = run_command(line, foreign_modules, tmp_path)
     assert result.returncode == 2
     [message] = result.stderr.splitlines()
     assert "uv tool install --force '.[node]'" in message
@@ -70,15 +74,16 @@ def test_node_command_says_what_to_install(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("line", "message"),
-    [
-        ("cluster restore --nodes 1 --context absent", "context 'absent' not found"),
-        ("cluster restore --dry-run absent.backup", "absent.backup"),
-    ],
-)
-def test_client_can_continue_a_restore_and_verify_a_backup(
-    line: str, message: str, foreign_modules: list[str], tmp_path: Path
+def test_client_can_continue_a_restore(foreign_modules: list[str], tmp_path: Path) -> None:
+    result = run_command("cluster restore --nodes 1 --context absent", foreign_modules, tmp_path)
+    assert "context 'absent' not found" in result.stderr
+
+
+@pytest.mark.slow
+def test_client_can_verify_a_backup(
+    shell: Shell, foreign_modules: list[str], tmp_path: Path
 ) -> None:
-    script = f"from skep.cli.main import main; sys.exit(main({line.split()}))"
-    assert message in run(script, foreign_modules, tmp_path).stderr
+    arguments = f"{tmp_path / 'backup'} --key-file {shell.file('secret', 'key')}"
+    assert shell.skep(f"cluster export {arguments}") == 0, shell.err
+    result = run_command(f"cluster restore --dry-run {arguments}", foreign_modules, tmp_path)
+    assert "backup is valid" in result.stdout, result.stderr
