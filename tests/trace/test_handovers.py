@@ -680,6 +680,17 @@ def test_a_protected_route_stays_while_its_service_is_renamed_with_downtime(stag
     assert client.seen[rule] == ["admin", "back (down)", "back"]
 
 
+def test_a_rename_with_downtime_and_the_taker_of_its_route_do_not_wait_for_each_other(
+    stage: Stage,
+) -> None:
+    rule, web = f"{HOST} && PathPrefix(`/admin`)", app("web", routes=(ROUTE,), mounts=(DATA,))
+    api = app("api", routes=(replace(ROUTE, path="/api"),))
+    client = start(stage, [rule], protect(web, rule), api)
+    deploy(stage, replace(web, name="site"), protect(app("api", 2), rule))
+    finish(stage)
+    assert "nothing" not in client.seen[rule]
+
+
 def test_a_rollback_of_a_rename_with_downtime_restores_a_protected_route_at_once(
     stage: Stage,
 ) -> None:

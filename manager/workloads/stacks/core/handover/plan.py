@@ -302,7 +302,8 @@ def _with_delays(spec: StackSpec, handovers: Handovers) -> dict[str, ServiceHand
     for name, handover in handovers.items():
         for new in handover.successors:
             if new.is_stop_first:
-                waits.setdefault((new.name, _READY), []).append((name, _APPLIED))
+                names = (name, *(taker.name for taker in list_takers(handover)))
+                waits.setdefault((new.name, _READY), []).extend((n, _APPLIED) for n in names)
     # The members of a group get their specs together.
     for group in find_groups(spec.services):
         for name in group.members:
