@@ -92,7 +92,7 @@ PROXY = "proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connect
 def failing_api(site: Site, name: str) -> None:
     shop = Shop(site, name)
     code, output = release_api(shop, PROXY, FAIL_EVERY="1")
-    assert (code, f"the routes of {shop.name} failed" in output) == (Exit.PAUSED, True), output
+    assert (code, "the routes of web failed" in output) == (Exit.PAUSED, True), output
     wait_for_successes(shop)
 
 
@@ -113,9 +113,8 @@ def pinned_api(site: Site, name: str) -> None:
 
 
 def working_api(site: Site, name: str) -> None:
-    shop = Shop(site, name)
-    code, output = release_api(shop, PROXY)
-    assert (code, f"the routes of {shop.name} responded" in output) == (Exit.OK, True), output
+    code, output = release_api(Shop(site, name), PROXY)
+    assert (code, "the routes of web responded" in output) == (Exit.OK, True), output
 
 
 def uncalled_api(site: Site, name: str) -> None:
