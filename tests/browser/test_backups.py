@@ -201,21 +201,16 @@ def recover(shop: Shop) -> None:
 
 
 def check_other_users(shop: Shop) -> None:
-    """Only admins may restore this backup, because its service runs as root on the host."""
-    expected = {
-        ("anna", "--role", "deployer", "--stack", "shop"): {"Back up everything", "Back up"},
-        ("vera", "--role", "viewer"): set(),
-    }
-    for (name, *options), labels in expected.items():
-        user = create_user(shop.cluster, shop.directory, name, *options)
-        assert "admins" in user.run("backup", "restore", "shop_data", "--yes").stderr or not labels
+    """The stack is read-only for its deployers, because its service runs as root on the host."""
+    for name, role, denial in (("anna", "deployer", "read-only"), ("vera", "viewer", "viewer")):
+        user = create_user(shop.cluster, shop.directory, name, "--role", role, "--stack", "shop")
+        assert denial in user.run("backup", "restore", "shop_data", "--yes").stderr
         with running_ui(user) as address:
             shop.window.open(address)
             shop.window.click("Backups")
             shop.window.sees("shop_data", "files,", within="main")
-            assert buttons(shop.window) - {"Cancel"} == labels
+            assert buttons(shop.window) - {"Cancel"} == set()
             shop.window.click("shop_data")
-            shop.window.sees("Retained copies", "KiB" if labels else "in the last backup")
-            assert "Move" not in buttons(shop.window)
-            assert bool(buttons(shop.window)) == bool(labels)
+            shop.window.sees("Retained copies", "in the last backup")
+            assert buttons(shop.window) == set()
             shop.window.open("about:blank")

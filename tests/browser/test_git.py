@@ -29,7 +29,7 @@ def test_commit_error_and_pause(window: Browser, tmp_path: Path) -> None:
         window.screenshot(tmp_path / "overview.png")
         window.click("shop", ".git a")
         window.sees("Last successful poll", " s ago", commit, within=".git")
-        window.sees("admin via Git")
+        window.sees("stack:shop via Git")
         rejected = git.commit({"compose.yaml": "services: {web: {<b>: 1}}"})[:12]
         window.sees(f"commit {rejected} was rejected", "<b>", commit, within=".git", within_s=90)
         window.screenshot(tmp_path / "rejected.png")
