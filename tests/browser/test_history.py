@@ -40,7 +40,8 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
 
         def has_baseline() -> bool:
             response = shared.sdk.history.get(HistoryScope.HOSTS, "slow", since_s=60, step_s=10)
-            return any(len([p for p in c.points if p == p]) >= 5 for c in response.series)
+            latencies = (series for series in response.series if series.measure == "p99")
+            return any(len([p for p in series.points if p == p]) >= 5 for series in latencies)
 
         eventually(has_baseline, WITHIN_S)
         shared.skep("service", "update", "slow", "--env-add", "WORK_S=0.4", within_s=WITHIN_S)
