@@ -276,6 +276,6 @@ def test_releases_previews_and_stops_of_a_sleeping_stack(site: Sleepers, tmp_pat
     site.net.settle()
     with pytest.raises(ConnectionError, match="502"):
         read_version()
-    site.sdk.stacks.start("shop")
+    cluster.skep("start", "-p", "shop", within_s=WITHIN_S)
     site.net.settle()
     assert read_version() == "2"
