@@ -29,6 +29,8 @@ _BASELINE_WEIGHT = 3
 # The canary was called if it had this fraction of the activity that its share would bring, and
 # received this many bytes for each required request.
 MIN_ACTIVITY_FRACTION, MIN_BYTES_PER_REQUEST = 0.25, 50
+# The kernel reports user and system time in ticks of 10 ms, so an idle process can gain two.
+MIN_CPU_S = 0.025
 
 
 class Observation(NamedTuple):
@@ -114,9 +116,8 @@ def find_gap(tally: DependentsTally, min_requests: int) -> str:
     if not during.successes:
         return ""
     min_bytes = MIN_BYTES_PER_REQUEST * min(min_requests, during.successes / 10)
-    if tally.activity <= max(
-        MIN_ACTIVITY_FRACTION * tally.expected_activity, min_bytes * tally.is_activity_in_bytes
-    ):
+    minimum = min_bytes if tally.is_activity_in_bytes else MIN_CPU_S
+    if tally.activity <= max(MIN_ACTIVITY_FRACTION * tally.expected_activity, minimum):
         return (
             "the new tasks were hardly called, as when callers keep their connections to the "
             "stable tasks"

@@ -9,9 +9,9 @@ import pytest
 
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.livemetrics import BucketCounts
-from skep.domain.rows.analysis import CanaryAnalysis, RouteCounts
+from skep.domain.rows.analysis import CanaryAnalysis, DependentsTally, RouteCounts
 from skep.domain.spec.canary import BUCKET_SHARE, BUCKETS
-from skep.manager.controllers.analysis.core.dependents import Observation
+from skep.manager.controllers.analysis.core.dependents import Observation, find_gap
 from skep.manager.controllers.analysis.core.judge import Action, Interval, decide, observe
 from tests.support.canary_model import (
     AUTOMATIC,
@@ -149,6 +149,13 @@ def test_failures_from_before_the_release_do_not_count() -> None:
     assert judge_by_dependents(lambda _: routes(5, 30)).startswith(
         "50% promote: the routes of web responded successfully to 3900 of 6000 requests (65.0%)"
     )
+
+
+def test_a_tick_of_cpu_time_does_not_show_that_a_canary_was_called() -> None:
+    """Both revisions are idle, and only the canary's counters have happened to advance."""
+    tally = DependentsTally(before=routes(), during=routes(), activity=0.02, expected_activity=0.01)
+    assert "hardly called" in find_gap(tally, 100)
+    assert not find_gap(replace(tally, activity=0.03), 100)
 
 
 def test_dependents_can_be_no_evidence() -> None:
