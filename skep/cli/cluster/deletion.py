@@ -12,7 +12,7 @@ from skep.cli.cluster.session import POLL_INTERVAL_S
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions, RolloutOptions
-from skep.cli.terminal import output
+from skep.cli.terminal import output, prompt
 from skep.cli.terminal.output import Progress
 from skep.client import Cluster, FailedPrecondition
 from skep.client.cluster import prepare_write
@@ -43,8 +43,7 @@ async def ask(
 def _prompt(question: str, declined: str, flag: str) -> None:
     if not sys.stdin.isatty():
         raise Failure(f"{question} Cannot prompt without a terminal; use {flag}", Exit.USAGE)
-    output.note(f"{question} [y/N]")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+    if not prompt.is_confirmed(question):
         raise Failure(declined, Exit.REFUSED)
 
 

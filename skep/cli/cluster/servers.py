@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import getpass
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from ipaddress import IPv4Address
@@ -14,7 +13,7 @@ from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import UpgradeOptions
-from skep.cli.terminal import output
+from skep.cli.terminal import output, prompt
 from skep.client import Cluster
 from skep.domain.address import is_public
 from skep.errors import ErrorKind, OperationError
@@ -108,7 +107,7 @@ async def become_root(server: Server) -> None:
 
 
 def _ask_password(question: str) -> str | None:
-    return getpass.getpass(question, stream=sys.stderr) if sys.stdin.isatty() else None
+    return prompt.read_password(question) if sys.stdin.isatty() else None
 
 
 def _confirm(question: str, *, yes: bool) -> bool:
@@ -116,8 +115,7 @@ def _confirm(question: str, *, yes: bool) -> bool:
         return True
     if not sys.stdin.isatty():
         raise Failure(f"{question} Cannot prompt without a terminal; use --yes", Exit.USAGE)
-    output.note(f"{question} [y/N]")
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
+    return prompt.is_confirmed(question)
 
 
 def confirm_docker(server: Server, *, yes: bool) -> bool:

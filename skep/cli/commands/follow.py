@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import getpass
 import sys
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from skep.cli.commands.stack import print_urls
 from skep.cli.errors import Exit, Failure, failure_with_message
 from skep.cli.options import ListOptions
 from skep.cli.parser.follow import FollowOptions, StackNameOptions
-from skep.cli.terminal import output
+from skep.cli.terminal import output, prompt
 from skep.client import ClientError, Cluster, NotFound
 from skep.client.git_sources import DEFAULT_USERNAME, has_new_host_key
 from skep.domain.base import replace
@@ -85,7 +84,7 @@ def _read_credentials(options: FollowOptions) -> GitCredentials | None:
     if options.password_stdin:
         password = sys.stdin.read().rstrip("\r\n")
     elif sys.stdin.isatty():
-        password = getpass.getpass("Token or password: ", stream=sys.stderr)
+        password = prompt.read_password("Token or password: ")
     else:
         raise Failure("cannot prompt without a terminal; use --password-stdin", Exit.USAGE)
     if not password:

@@ -15,7 +15,7 @@ import msgspec
 from skep.cli.commands import cluster_backup
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import ClusterRecoverOptions
-from skep.cli.terminal import output, passphrase
+from skep.cli.terminal import output, passphrase, prompt
 from skep.client.adapters.join import fetch_certificate_chain
 from skep.discovery.local import core, processes
 from skep.discovery.local.home import Home
@@ -173,8 +173,7 @@ def _confirm(options: ClusterRecoverOptions, question: str) -> None:
         return
     if not sys.stdin.isatty():
         raise Rejected("cannot prompt for confirmation without a terminal; use --yes")
-    output.note(f"{question} [y/N]")
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+    if not prompt.is_confirmed(question):
         raise Rejected("canceled by user")
 
 

@@ -7,7 +7,7 @@ import sys
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import RegistryListOptions, RegistryLoginOptions, RegistryLogoutOptions
-from skep.cli.terminal import output
+from skep.cli.terminal import output, prompt
 from skep.cli.views.table import show
 from skep.client import Cluster
 from skep.domain.messages.files import RegistryView
@@ -54,9 +54,7 @@ def _password(options: RegistryLoginOptions) -> str:
         return sys.stdin.read().removesuffix("\n").removesuffix("\r")
     if not sys.stdin.isatty():
         raise Failure("cannot prompt without a terminal; use --password-stdin", Exit.USAGE)
-    import getpass
-
-    return getpass.getpass("Password: ", stream=sys.stderr)
+    return prompt.read_password("Password: ")
 
 
 _FIELDS: Fields[RegistryView] = (

@@ -15,6 +15,7 @@ from skep.cli.parser.volume_backup import (
     BackupVerifyOptions,
     VolumeRecoverOptions,
 )
+from skep.cli.terminal import prompt
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.domain.base import matches_id
@@ -160,8 +161,8 @@ def _prompt(plan: RecoveryPlan, options: VolumeRecoverOptions) -> RecoveryChoice
         note(f"{pluralize(older, 'older backup')} can be selected with --at or --backup")
     if not sys.stdin.isatty():
         raise Failure(f"{UNCHANGED}; run one of these commands", Exit.USAGE)
-    note(f"Select a choice [1-{len(choices)}]:")
-    if (selection := choices.get(sys.stdin.readline().strip())) is None:
+    number = prompt.read_line(f"Select a choice [1-{len(choices)}]:")
+    if (selection := choices.get(number)) is None:
         raise Failure(UNCHANGED, Exit.REFUSED)
     return selection
 

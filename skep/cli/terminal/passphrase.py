@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.terminal import prompt
 
 STDIN = "-"
 
@@ -42,9 +43,7 @@ def _from_file(path: str) -> str:
 def _prompt(question: str) -> str:
     if not sys.stdin.isatty():
         raise Failure("cannot prompt without a terminal; use --key-file", Exit.USAGE)
-    import getpass
-
-    return _require_nonempty(getpass.getpass(question, stream=sys.stderr))
+    return _require_nonempty(prompt.read_password(question))
 
 
 def _require_nonempty(passphrase: str) -> str:
