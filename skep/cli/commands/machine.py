@@ -38,6 +38,7 @@ from skep.manager.operations.recovery.core.database import ClusterBackup
 from skep.manager.orchestration.mesh import read_mesh_mtu
 from skep.nodesetup import host
 from skep.nodesetup.manager import become_manager
+from skep.worker.storage.adapters import gluster
 
 CALL_DEADLINE_S = 30.0
 # The same minimum as in Docker Swarm.
@@ -113,6 +114,9 @@ def _check_settings(machine: Layout, options: InitOptions) -> None:
         check_cluster_name(options.cluster_name)
     if pools := tuple(options.default_addr_pool):
         check_address_pools(pools, options.default_addr_pool_mask_length or 24)
+    # Without systemd, the user enables storage later.
+    if options.storage and host.has_systemd(machine) and not gluster.find_glusterd():
+        raise Failure(f"--storage: {gluster.NOT_INSTALLED} on this machine", Exit.REFUSED)
 
 
 def _create_cluster(

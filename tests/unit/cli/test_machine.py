@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from skep.cli.commands import machine
-from skep.discovery.layout import Layout
+from skep.discovery.layout import MANAGER, Layout
 from skep.domain.identity import Role
 from skep.domain.messages.joining import JoinToken
 from skep.manager.database.raft.storage import journal
@@ -100,6 +100,17 @@ def test_init_without_systemd_prints_the_remaining_steps(shell: Shell, data: Pat
         "  skep cluster update --storage",
         "  skep cluster update --autolock",
     ]
+
+
+def test_init_with_storage_requires_glusterfs_before_any_change(
+    shell: Shell, data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("skep.nodesetup.host.has_systemd", lambda _: True)
+    monkeypatch.setattr("skep.nodesetup.host.start", lambda *_: False)
+    monkeypatch.setattr("skep.worker.storage.adapters.gluster.find_glusterd", lambda: "")
+    assert shell.skep(f"init {NODE_FLAGS} --storage") == 5
+    assert "apt-get install glusterfs-server" in shell.err
+    assert not Layout(str(shell.directory)).config_file(MANAGER).exists()
 
 
 def test_setup_docker_enables_containers_on_an_existing_node(

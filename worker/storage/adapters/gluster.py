@@ -56,6 +56,7 @@ log = logging.getLogger(__name__)
 # Key directories: Debian 12's GlusterFS uses the first, and all other builds use the second.
 KEYS = (Path("/usr/lib/ssl"), Path("/etc/ssl"))
 STATE = Path("/var/lib/glusterd")
+NOT_INSTALLED = "GlusterFS is not installed; run 'apt-get install glusterfs-server'"
 MOUNTS = Path("/run/skep-shared")
 PID_FILE = Path("/run/glusterd.pid")
 BRICKS = Path("/run/gluster/vols")
@@ -97,6 +98,11 @@ class ReconcileResult(NamedTuple):
     """The reason GlusterFS is not sandboxed, or ""."""
 
 
+def find_glusterd() -> str:
+    """Return the path of glusterd, or "" if it is not installed."""
+    return shutil.which("glusterd", path=f"{os.environ.get('PATH', '')}:/usr/sbin") or ""
+
+
 class Gluster:
     """Controller of GlusterFS on this node. All methods block.
 
@@ -135,7 +141,7 @@ class Gluster:
     @property
     def program(self) -> str:
         """The path of glusterd, or "" if it is not installed."""
-        return shutil.which("glusterd", path=f"{os.environ.get('PATH', '')}:/usr/sbin") or ""
+        return find_glusterd()
 
     @property
     def needs_own_keys(self) -> bool:
@@ -166,9 +172,7 @@ class Gluster:
         Raises Retryable on failure.
         """
         if not self.program:
-            return ReconcileResult(
-                None, "GlusterFS is not installed; run 'apt-get install glusterfs-server'"
-            )
+            return ReconcileResult(None, NOT_INSTALLED)
         self._secure()
         report, problem = None, ""
         try:
