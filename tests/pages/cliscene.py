@@ -17,7 +17,6 @@ SCENE = Scene(
         },
         "demo.yaml": DEMO,
         "shop.yaml": SHOP,
-        "blog.yaml": SHOP.replace("shop", "blog"),
         "data": "some data",
     },
     first="""
@@ -25,11 +24,11 @@ SCENE = Scene(
         for each in examples-*; do mv $each examples/${each#examples-}; done
     """,
     before={
-        "skep up": f"""
+        "skep plan -f shop.yaml": f"""
             skep node setup
             {UP}
             skep up -f demo.yaml
-            mv blog.yaml compose.yaml
+            skep up -f shop.yaml
         """,
         "skep rollback -p shop": r"""
             sed -i 's/nginx:1.27/nginx:1.29/' shop.yaml
@@ -43,7 +42,7 @@ SCENE = Scene(
         """,
         "skep exec -p demo web sh": "skep service create --name web nginx:1.27",
         "skep local up --managers *": "skep local down",
-        "skep context import *": """
+        "skep context import anna.skep": """
             skep local down
             skep local down --name lab
             skep local up

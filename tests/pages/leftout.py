@@ -9,6 +9,7 @@ INSTALLS = "`make test SUITE=install` installs, upgrades and removes packages"
 MOVES = "depends on where the volume is: tests/backups/test_moves.py runs these commands"
 JOINS = "the tutorial test does the same on three machines"
 SERVERS = "tests/pages/test_first_site.py runs these commands on new servers"
+TUNNELS = "requires an SSH server: the tests in test_ssh_contexts.py have one"
 KERNEL = "N and T are placeholders for `skep node inspect` output; bpftool and wg may be missing"
 SWARM = "requires a live Swarm: tests/unit/cli/test_swarm.py uses its responses"
 UNKNOWN_COPY = "requires an engine on each node: tests/compose/test_existing_volumes.py has them"
@@ -27,6 +28,7 @@ LEFT_OUT = {
     ("README.md", "skep init *"): SERVERS,
     ("README.md", "skep node add *"): SERVERS,
     ("README.md", "skep up"): SERVERS,
+    ("cli.md", "skep context import anna.skep --managers-address *"): TUNNELS,
     ("testing.md", "*"): SOURCE,
     ("releasing.md", "make test *"): "runs every test, including the tests of these pages",
     ("releasing.md", "make release *"): "`make test SUITE=release` runs it without a key",
