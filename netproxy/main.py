@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import REGISTRY
 
 from skep import telemetry
-from skep.domain.address import parse_host
+from skep.domain.address import READINESS_PORT, parse_host
 from skep.domain.base import ClusterId, NodeId, Pairs
 from skep.domain.host_networks import EGRESS_ATTRIBUTE
 from skep.domain.messages.attach import TrafficCount, router_directory
@@ -60,6 +60,8 @@ from skep.netproxy.linux import malloc
 from skep.netproxy.linux.exchange import ExchangeRunner
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
+from skep.netproxy.readiness.adapters.server import ReadinessServer
+from skep.netproxy.readiness.core import NodeFacts, Readiness, decide
 from skep.netproxy.relay.adapters.plane import DNS_PORT, HIGH_DNS_PORT, RelayPlane
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
 from skep.netproxy.router.adapters.server import RouterServer
@@ -165,13 +167,20 @@ async def serve(options: Options) -> int:
     supervisor = Supervisor(env, "netproxy", (watcher,), on_failure)
     metrics = Metrics(progress, relay, supervisor, plane.stats, network.paths.list_measured)
     _serve_metrics(options, credentials, metrics)
-    watch = telemetry.watch_loop(env, STALLS_PERIOD_S)
     router = await _serve_router(options, network, plane, metrics)
     network.holder.create = partial(_start_holder, env, plane, relay, router, progress, post)
     supervisor.start()
 
-    _connect_checks(network, plane.host, partial(post, RetryReached()), names.warnings)
+    readiness = _create_readiness(env, options, network, progress, router)
+    _connect_checks(
+        network,
+        plane.host,
+        partial(post, RetryReached()),
+        lambda: (*names.warnings(), *readiness.warnings),
+    )
     background = (
+        telemetry.watch_loop(env, STALLS_PERIOD_S),
+        env.spawn("readiness", readiness.run()),
         env.spawn("audit", network.audit()),
         env.spawn("losses", network.dead_nodes.run()),
         env.spawn("departures", network.departures.run()),
@@ -196,7 +205,7 @@ async def serve(options: Options) -> int:
 
     await stop.wait()
     log.info("netproxy=%s state=stopping connections=%d", env.node, relay.totals.connections)
-    for task in (watch, *background):
+    for task in background:
         task.cancel()
     if calls is not None:
         await calls.close()
@@ -245,17 +254,39 @@ def _start_probes(
         network.paths.on_round = mesh.handle_round
 
 
+def _create_readiness(
+    env: Env,
+    options: Options,
+    network: NodeNetwork,
+    progress: Progress,
+    router: RouterServer | None,
+) -> ReadinessServer:
+    async def check() -> Readiness:
+        is_router_serving = router is not None and await router.is_serving()
+        facts = NodeFacts(
+            entry=network.own_entry if progress.applied_version else None,
+            leader_silence_s=env.now() - progress.leader_heard_at,
+            are_peers_silent=network.paths.are_all_silent,
+            is_router_serving=is_router_serving,
+        )
+        return decide(facts)
+
+    # In the relay data plane, the nodes share one machine.
+    host = "" if options.plane == "kernel" else parse_host(options.address)
+    return ReadinessServer(env, (host, READINESS_PORT), check)
+
+
 def _connect_checks(
     network: NodeNetwork,
     host: Host | None,
     on_change: Callable[[], None],
-    find_dns_warnings: Callable[[], tuple[str, ...]] = tuple,
+    find_other_warnings: Callable[[], tuple[str, ...]] = tuple,
 ) -> None:
     network.checks.on_drift_changed = network.paths.on_change = on_change
     if host is not None:
 
         async def find_warnings() -> tuple[str, ...]:
-            return (*await host.warnings(), *find_dns_warnings())
+            return (*await host.warnings(), *find_other_warnings())
 
         host.on_changed = network.checks.request_check
         network.find_warnings = find_warnings

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from dataclasses import dataclass, field
 
@@ -126,6 +127,8 @@ class Progress:
     held_version: int = 0
     applied_version: int = 0
     is_connected: bool = False
+    leader_heard_at: float = -math.inf
+    """When the last frame arrived, if its manager is known to have had a leader."""
     is_duplicate: bool = False
     """Whether a manager has rejected this machine as a copy of its node since the last frame."""
     errors: tuple[NetproxyError, ...] = ()
@@ -153,6 +156,7 @@ class EndpointWatcher(Actor[Message]):
         self._managers = KnownManagers(identity.managers)
         self._selector = selector.ManagerSelector(self._managers, env.fork_rng("netproxy"))
         self._outbox: Mailbox[NetproxyMessage] | None = None
+        self._has_leader = False
         self._reported_paths = PathReport()
         self._reported_activity, self._activity_due_at = ActivityReport(), 0.0
         self._save_requested = asyncio.Event()
@@ -369,10 +373,12 @@ class EndpointWatcher(Actor[Message]):
             self._network.route(update.router)
         elif update.lost is not None:
             self._network.set_lost_nodes(update.lost.node_ids)
+            self._has_leader = not update.lost.is_leaderless
         elif update.suspects is not None:
             self._network.paths.set_suspects(update.suspects)
         else:
             await self._step_table(endpoints.UpdateReceived(now, update, len(frame)))
+        self._progress.leader_heard_at = now if self._has_leader else -math.inf
         # Ignored if the table has just closed the stream.
         await self._step_selector(selector.FrameReceived(now, number, update.managers))
 
@@ -394,7 +400,7 @@ class EndpointWatcher(Actor[Message]):
             if task is not None:
                 task.cancel()
         self._receiver = self._sender = self._outbox = None
-        self._progress.is_connected = False
+        self._progress.is_connected = self._has_leader = False
         self._network.set_lost_nodes(None)
         self._network.paths.set_suspects(PathSuspects())
         await self._step_table(endpoints.StreamLost())

@@ -22,6 +22,7 @@ from skep.domain.messages.endpoints import (
     Diagnosis,
     NetworkEntry,
     NetworkQuery,
+    NodeEntry,
     RouterFiles,
 )
 from skep.domain.messages.netproxy_errors import NetproxyError, node_error, service_error
@@ -198,15 +199,20 @@ class NodeNetwork:
         return errors if self.on_applied is None else errors + await self.on_applied(snapshot)
 
     @property
+    def own_entry(self) -> NodeEntry | None:
+        """This node in the latest snapshot."""
+        return self._snapshot.nodes.get(self._node_id)
+
+    @property
     def service_ports(self) -> tuple[int, ...]:
         """The ports on this node that the operator has allowed services to use."""
-        own = self._snapshot.nodes.get(self._node_id)
+        own = self.own_entry
         return () if own is None else own.service_ports
 
     @property
     def has_ingress_address(self) -> bool:
         """Whether the managers have given this node its address on the ingress network."""
-        own = self._snapshot.nodes.get(self._node_id)
+        own = self.own_entry
         return own is not None and bool(own.ingress_address)
 
     def callers_of(self, task_id: TaskId) -> Callers:

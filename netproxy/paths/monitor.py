@@ -94,6 +94,11 @@ class PathMonitor:
         if self._tracker.has_undecided:
             self._wake.set()
 
+    @property
+    def are_all_silent(self) -> bool:
+        """Whether this node has peers, and none of them responds to probes."""
+        return self._tracker.are_all_silent
+
     def find_allowance_s(self, node_id: NodeId) -> float:
         """Return the time to add to a timeout for a peer, because its path is slow or lossy."""
         return self._tracker.find_allowance_s(node_id)

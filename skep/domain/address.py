@@ -14,6 +14,8 @@ from skep.errors import Rejected
 
 CONTROL_PORT, RAFT_PORT = 7410, 7411
 """The TCP ports of a manager's control API, and of Raft."""
+READINESS_PORT, READINESS_PATH = 7412, "/ready"
+"""Where netproxy tells load balancers, over plain HTTP, whether its node should get traffic."""
 MANAGER_METRICS_PORT = 7413
 DOCKER_PORT = 7416
 """The TLS port on which managers serve the Docker API."""

@@ -197,6 +197,7 @@ def iter_daemon_ports(node: Node, cluster: Cluster) -> Iterator[tuple[int, Proto
             yield number, Protocol.TCP
         yield address.IMAGES_PORT, Protocol.TCP
     if description.plane == KERNEL and public:
+        yield address.READINESS_PORT, Protocol.TCP
         ports = parse_overlay_ports(description.attributes)
         if description.mesh is not None:
             yield ports.wireguard, Protocol.UDP

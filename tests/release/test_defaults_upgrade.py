@@ -360,6 +360,7 @@ def test_upgrade_keeps_what_works_and_names_the_new_defaults(site: Site) -> None
 
     upgrade(site)
     check_routes(site)
+    ports = [found | parse_ports("7412/tcp") for found in ports]
     assert site.scan() == ports
     assert site.list_containers() == containers
     check_checklist(site, ports)

@@ -17,7 +17,7 @@ from typing import Protocol
 
 from skep.api import codec
 from skep.domain.address import peer_host
-from skep.domain.base import ClusterId, NodeId
+from skep.domain.base import ClusterId, NodeId, replace
 from skep.domain.messages.endpoints import (
     ENDPOINT_FORMAT,
     Diagnosis,
@@ -427,9 +427,10 @@ class EndpointServer:
                 files = files or RouterFiles(is_local=False)
                 update = EndpointUpdate(from_version=version, version=version, router=files)
                 await subscriber.stream.send(codec.encode(update))
-            if subscriber.lost != self._lost:
-                subscriber.lost = self._lost
-                update = EndpointUpdate(from_version=version, version=version, lost=self._lost)
+            lost = self._lost if self.has_leader() else replace(self._lost, is_leaderless=True)
+            if subscriber.lost != lost:
+                subscriber.lost = lost
+                update = EndpointUpdate(from_version=version, version=version, lost=lost)
                 await subscriber.stream.send(codec.encode(update))
             if subscriber.suspects != self._suspects:
                 subscriber.suspects = suspects = self._suspects

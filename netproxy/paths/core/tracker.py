@@ -27,6 +27,7 @@ PERIOD_S, URGENT_PERIOD_S = 1.0, 0.5
 WATCHED_PEERS = 2
 # Limits per round. They are reached only if this node has lost most of a large cluster.
 UNDECIDED_LIMIT, FAILED_LIMIT, SAMPLED_LIMIT = 64, 16, 16
+WITNESS_LIMIT = 16
 # The probes for a node that is suspected of loss. They all pass in 1% of cases if 25% are lost.
 SUSPECT_SAMPLES = 16
 # Consecutive rounds with the same result that change a path's state. A slow or lossy path gets more
@@ -97,6 +98,8 @@ class PathTracker:
         self._sampled: dict[PathKey, Path] = {}
         self._probed: dict[PathKey, Path] = {}
         self._round = 0
+        # Consecutive rounds in which no peer responded.
+        self._silent_rounds = 0
 
     @property
     def transports(self) -> Collection[PathTransport]:
@@ -107,6 +110,11 @@ class PathTracker:
     def has_undecided(self) -> bool:
         """Whether a decision is pending, so the next round should follow soon."""
         return bool(self._undecided)
+
+    @property
+    def are_all_silent(self) -> bool:
+        """Whether no peer responds. In a large cluster, this precedes a decision on most paths."""
+        return self._silent_rounds >= FAILURE_ROUNDS and PathState.DEAD in self.avoided.values()
 
     def is_undecided(self, key: PathKey) -> bool:
         """Return whether a decision about a path is pending."""
@@ -204,6 +212,10 @@ class PathTracker:
                 result = PathState.LOSSY
             if key.node_id not in self._lost:
                 self._advance(now, path, result)
+        if any(_classify(signal) is not PathState.DEAD for signal in received.values()):
+            self._silent_rounds = 0
+        elif self._probed:
+            self._silent_rounds += 1
 
     def select(self) -> list[PathProbe]:
         """Return the probes of the next round."""
@@ -218,6 +230,7 @@ class PathTracker:
             itertools.islice(self._undecided.values(), UNDECIDED_LIMIT),
             itertools.islice(self._sampled.values(), SAMPLED_LIMIT),
             retried,
+            self._select_witnesses(),
         )
         self._probed = {path.target.key: path for path in selected}
         probes = []
@@ -243,6 +256,11 @@ class PathTracker:
                 break
         if len(ring) > WATCHED_PEERS:
             yield ring[WATCHED_PEERS + self._round % (len(ring) - WATCHED_PEERS)]
+
+    def _select_witnesses(self) -> Iterator[Path]:
+        """Yield paths from all around the ring, if the last round suggests isolation."""
+        for ring in self._rings.values() if 0 < self._silent_rounds < FAILURE_ROUNDS else ():
+            yield from ring[:: 1 + len(ring) // WITNESS_LIMIT]
 
     def _advance(self, now: float, path: Path, result: PathState) -> None:
         key = path.target.key

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 
-from skep.domain.ingress import PING_PORT
+from skep.domain.ingress import PING_PORT, PING_PROBE
 from skep.domain.messages.attach import ROUTER_FILE, ROUTER_SOCKET
 from skep.domain.messages.endpoints import RouterFiles
 from skep.domain.messages.netproxy_errors import ErrorScope, NetproxyError
@@ -56,6 +56,7 @@ BEHIND = NetproxyError(
     message="the ingress router has not applied its latest configuration", scope=ErrorScope.ROUTER
 )
 OK = 200
+PING_TIMEOUT_S = 1.0
 # How long to wait for a new router to load its certificates and start listening.
 START_TIMEOUT_S, START_POLL_S = 60.0, 0.05
 # How long a listing waits for the router to reload its file, which includes all certificates.
@@ -94,6 +95,7 @@ class RouterServer:
         self._changed = asyncio.Event()  # Replaced after each change.
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._is_behind = False
+        self._has_routes = False
         # A route with a middleware that the router does not have responds with 404.
         self._has_progress = False
         self._challenges: Mapping[str, str] = {}
@@ -153,6 +155,14 @@ class RouterServer:
         if self._is_behind:
             self._is_behind = not await self._has_caught_up()
         return (BEHIND,) if self._is_behind else ()
+
+    async def is_serving(self) -> bool:
+        """Return whether a router has loaded its routes, responds, and is not stopping."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PING_TIMEOUT_S):
+                is_loaded = self._has_routes and self._has_router()
+                return is_loaded and await self._has_applied(PING_PROBE.path)
+        return False
 
     def _invalidate(self) -> None:
         self._is_current = False
@@ -274,6 +284,7 @@ class RouterServer:
             return b"OK" if name == "/_ping" else self._current().responses.get(name)
 
         if not self._has_router():
+            self._has_routes = False
             self._set_has_progress(False)
         self._routers[reader] = writer
         try:
@@ -293,8 +304,10 @@ class RouterServer:
 
     async def _set_up(self, router: asyncio.StreamReader) -> None:
         # This comes first, because the requests of `_limit_headers` are held too.
-        if self._on_ready is not None and await self._wait_for_routes(router):
-            await self._on_ready()
+        if await self._wait_for_routes(router):
+            if self._on_ready is not None:
+                await self._on_ready()
+            self._has_routes = True
         await self._limit_headers(router)
         if not router.at_eof():
             self._set_has_progress(await self._has_applied(progress.PATH))

@@ -25,7 +25,7 @@ from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.preflight import ExchangeResult, ProbeExchange
 from skep.domain.messages.sleep import ActivityReport, SleepSettings
 from skep.domain.rows.datapaths import PathCheck, PathReport, PathSuspects
-from skep.domain.rows.nodes import MTU_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE, Node
+from skep.domain.rows.nodes import MTU_ATTRIBUTE, WIREGUARD_KEY_ATTRIBUTE, Availability, Node
 from skep.domain.rows.objects import Attachment, Network, PortAccess, Task, Vip
 from skep.domain.rows.positions import StatePosition
 from skep.domain.rows.states import DesiredState
@@ -197,6 +197,9 @@ class NodeEntry(Struct, frozen=True, kw_only=True):
     """Further addresses from which the node may send VXLAN packets."""
     can_relay: bool = False
     """Whether the node is a manager of a mesh, and may therefore become the relay."""
+    is_drained: bool = False
+    needs_router: bool = False
+    """Whether the node meets the ingress router's constraints, even if it has no such task yet."""
 
     @property
     def unique_addresses(self) -> tuple[str, ...]:
@@ -305,6 +308,8 @@ class LostNodes(Struct, frozen=True, kw_only=True):
     """The nodes that have stopped sending heartbeats. Their machines may still be running."""
 
     node_ids: tuple[NodeId, ...] = ()
+    is_leaderless: bool = False
+    """Whether the sending manager has no leader, and therefore cannot tell which nodes are lost."""
 
 
 class EndpointUpdate(Struct, frozen=True, kw_only=True):
@@ -422,7 +427,7 @@ def project_network(network: Network, *, mesh_mtu: int = 0) -> NetworkEntry | No
     )
 
 
-def project_node(node: Node) -> NodeEntry | None:
+def project_node(node: Node, *, needs_router: bool = False) -> NodeEntry | None:
     """Return a node's entry, or None if the node has no netproxy."""
     description = node.description
     if not description.has_netproxy:
@@ -438,6 +443,8 @@ def project_node(node: Node) -> NodeEntry | None:
         mtu=_parse_mtu(lookup(description.attributes, MTU_ATTRIBUTE) or ""),
         mesh=node.mesh_location,
         is_relay=node.is_relay,
+        is_drained=node.availability is Availability.DRAIN,
+        needs_router=needs_router,
         can_relay=bool(node.control_address) and description.mesh is not None,
         other_addresses=tuple(
             address for address in parse_addresses(reported or "") if address != description.address

@@ -17,6 +17,7 @@ import msgspec
 
 from skep.api import codec
 from skep.domain.base import NetworkId, NodeId, ServiceId, replace
+from skep.domain.ingress import is_router
 from skep.domain.messages.control import WatchAction
 from skep.domain.messages.endpoints import (
     EndpointUpdate,
@@ -27,6 +28,7 @@ from skep.domain.messages.endpoints import (
     project_network,
     project_node,
 )
+from skep.domain.options.constraints import are_met
 from skep.domain.options.templates import task_hostname
 from skep.domain.public_ports import with_nodes
 from skep.domain.rows.nodes import Node, NodeState
@@ -107,6 +109,7 @@ class EndpointFeed:
         self._down_nodes: set[NodeId] = set()
         self._mass_lost: set[NodeId] = set()
         self._predecessors: dict[ServiceId, Service] = {}
+        self._router_constraints: list[tuple[str, ...]] = []
 
     def reset(self, view: View, version: int) -> None:
         """Rebuild the feed from `view`. Existing subscribers will receive the full state."""
@@ -115,7 +118,8 @@ class EndpointFeed:
         self._mass_lost = {row.id for row in view.all(Node) if row.paces_replacements}
         self._predecessors = {row.id: row for row in view.all(Service) if row.handover}
         self._services = _Entries((row.id, self._project(view, row)) for row in view.all(Service))
-        self._nodes = _Entries((row.id, project_node(row)) for row in view.all(Node))
+        self._router_constraints = _list_router_constraints(view)
+        self._nodes = _Entries((row.id, self._project_node(row)) for row in view.all(Node))
         self._networks = _Entries(
             (row.id, _project_network(view, row)) for row in view.all(Network)
         )
@@ -163,9 +167,10 @@ class EndpointFeed:
                 is_changed = self._node_networks.apply(old, new, self.version)
             case Service(id=service_id):
                 affected = (service_id, *self._track_handover(view, service_id))
+                is_changed = self._track_routers(view, change)
             case Node(id=node_id):
                 node = view.get(Node, node_id)
-                node_entry = None if node is None else project_node(node)
+                node_entry = None if node is None else self._project_node(node)
                 if is_changed := self._nodes.set(node_id, node_entry, self.version):
                     # Hostnames may contain the node's name.
                     affected = (s.id for s in view.all(Service) if _has_templated_hostname(s))
@@ -194,6 +199,21 @@ class EndpointFeed:
             self._predecessors[service_id] = new
         names = (item.name for row in (old, new) if row for item in row.list_successors())
         return [row.id for name in names if (row := view.named(Service, name))]
+
+    def _track_routers(self, view: View, change: Change) -> bool:
+        """Update the nodes after a change to a service, and return whether any entry changed."""
+        rows = (change.old, change.row)
+        if not any(isinstance(row, Service) and is_router(row.spec) for row in rows):
+            return False
+        before, self._router_constraints = self._router_constraints, _list_router_constraints(view)
+        is_changed = False
+        for node in view.all(Node) if before != self._router_constraints else ():
+            is_changed |= self._nodes.set(node.id, self._project_node(node), self.version)
+        return is_changed
+
+    def _project_node(self, node: Node) -> NodeEntry | None:
+        needs_router = any(are_met(constraints, node) for constraints in self._router_constraints)
+        return project_node(node, needs_router=needs_router)
 
     def _project(self, view: View, service: Service) -> ServiceEndpoints | None:
         projected = _project(view, service, self._down_nodes, self._mass_lost)
@@ -331,6 +351,11 @@ def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Ra
         chunks[-1].append(data)
         capacity -= size
     return chunks
+
+
+def _list_router_constraints(view: View) -> list[tuple[str, ...]]:
+    routers = (row for row in view.all(Service) if is_router(row.spec) and not row.is_removing)
+    return [row.spec.task.placement.constraints for row in routers]
 
 
 def _project_network(view: View, network: Network) -> NetworkEntry | None:
