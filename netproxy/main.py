@@ -61,7 +61,7 @@ from skep.netproxy.linux.exchange import ExchangeRunner
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
 from skep.netproxy.readiness.adapters.server import ReadinessServer
-from skep.netproxy.readiness.core import NodeFacts, Readiness, decide
+from skep.netproxy.readiness.core import Readiness
 from skep.netproxy.relay.adapters.plane import DNS_PORT, HIGH_DNS_PORT, RelayPlane
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
 from skep.netproxy.router.adapters.server import RouterServer
@@ -263,13 +263,7 @@ def _create_readiness(
 ) -> ReadinessServer:
     async def check() -> Readiness:
         is_router_serving = router is not None and await router.is_serving()
-        facts = NodeFacts(
-            entry=network.own_entry if progress.applied_version else None,
-            leader_silence_s=env.now() - progress.leader_heard_at,
-            are_peers_silent=network.paths.are_all_silent,
-            is_router_serving=is_router_serving,
-        )
-        return decide(facts)
+        return status.find_readiness(env.now(), progress, network, is_router_serving)
 
     # In the relay data plane, the nodes share one machine.
     host = "" if options.plane == "kernel" else parse_host(options.address)

@@ -1,4 +1,4 @@
-"""Tells `skep init` and `skep join` whether netproxy works, or why it has exited."""
+"""Tells `skep init`, `skep join` and load balancers whether netproxy works, or why it exited."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from skep.domain.messages.netproxy_errors import ErrorScope
 from skep.netproxy.endpoint_watcher.actor import Progress
 from skep.netproxy.network.calls import SERVICE
 from skep.netproxy.network.node import NodeNetwork
+from skep.netproxy.readiness.core import NodeFacts, Readiness, decide
 from skep.runtime.env import Service
 
 
@@ -29,6 +30,19 @@ def describe_status(progress: Progress, *, has_ingress_address: bool) -> GetStat
     elif not has_ingress_address:
         blockers.append("the node has no address on the ingress network")
     return GetStatusResponse(waiting_for=next(iter(blockers), ""), problems=problems)
+
+
+def find_readiness(
+    now: float, progress: Progress, network: NodeNetwork, is_router_serving: bool
+) -> Readiness:
+    """Return whether the node should receive traffic from outside the cluster."""
+    facts = NodeFacts(
+        entry=network.own_entry if progress.applied_version else None,
+        leader_silence_s=now - progress.leader_heard_at,
+        are_peers_silent=network.paths.are_all_silent,
+        is_router_serving=is_router_serving,
+    )
+    return decide(facts)
 
 
 def add_status_handler(calls: Service, progress: Progress, network: NodeNetwork) -> Service:

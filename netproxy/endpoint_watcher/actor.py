@@ -174,6 +174,7 @@ class EndpointWatcher(Actor[Message]):
         self._saver = self.env.spawn("netproxy-saver", self._save_loop())
         if saved is not None:
             self._managers.reported, self._table.position = saved.managers, saved.position
+            self._table.needs_full_sync = not saved.has_readiness
             self._network.departures.add(saved.departed)
             try:
                 await self._step_table(
@@ -427,6 +428,7 @@ class EndpointWatcher(Actor[Message]):
             managers=self._managers.reported,
             position=self._table.position,
             departed=self._network.departures.pending,
+            has_readiness=not self._table.needs_full_sync,
         )
         try:
             await self.env.disk.replace(STATE_FILE, encode(state))

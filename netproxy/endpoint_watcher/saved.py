@@ -34,6 +34,8 @@ class SavedState(Struct, frozen=True, kw_only=True):
     position: StatePosition = StatePosition()
     departed: tuple[Attachment, ...] = ()
     """The addresses of tasks that are gone, and may still have connections."""
+    has_readiness: bool = False
+    """Whether `nodes` has the fields that readiness depends on. Release 0.4.0 drops them."""
 
 
 _decode = decoder(SavedState)

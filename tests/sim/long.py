@@ -183,6 +183,7 @@ SCENARIOS = {
     "lossy-paths": "tests.sim.scenarios.datapaths:lossy_paths",
     "short-power-cuts": "tests.sim.scenarios.connections:short_power_cuts",
     "lost-machine": "tests.sim.scenarios.connections:lost_machine",
+    "node-readiness": "tests.sim.scenarios.datapaths:node_readiness",
     "asymmetric-partitions": "tests.sim.scenarios.datapaths:asymmetric_partitions",
     "lost-changes": "tests.sim.scenarios.lost_changes:lost_changes",
     "lost-answers": "tests.sim.scenarios.lost_changes:lost_answers",

@@ -189,6 +189,7 @@ def test_lost_messages_take_effect_exactly_once(job: Job) -> None:
 
 STEPS = (
     "asymmetric-partitions",
+    "node-readiness",
     "attachments",
     "own-names",
     "clocks-set-back",

@@ -147,7 +147,7 @@ class EndpointTable:
         self._partial: list[EndpointUpdate] = []
         self._partial_bytes = 0
         self._is_connected = False
-        self._needs_full_sync = False
+        self.needs_full_sync = False
         self._acknowledged: tuple[int, tuple[NetproxyError, ...]] | None = None
         self._behind_since: float | None = None
 
@@ -181,7 +181,7 @@ class EndpointTable:
         self._disconnect()
         self._is_connected = True
         # Incremental updates start from the applied version but are merged into `held`.
-        can_continue = self.applied_version == self.held.version and not self._needs_full_sync
+        can_continue = self.applied_version == self.held.version and not self.needs_full_sync
         version = self.applied_version if can_continue else 0
         self._acknowledged = (version, ())
         effects: list[Effect] = [SendFollow(version)]
@@ -213,7 +213,7 @@ class EndpointTable:
         return self._replace(now, frames) if update.is_complete else self._increment(frames)
 
     def _reconnect(self, reason: str, *, full_sync: bool = True) -> list[Effect]:
-        self._needs_full_sync |= full_sync
+        self.needs_full_sync |= full_sync
         self._disconnect()
         return [Reconnect(reason)]
 
@@ -229,7 +229,7 @@ class EndpointTable:
                 return self._reconnect(reason, full_sync=False)
             self.applied_version = 0
         self._behind_since = None
-        self._needs_full_sync = False
+        self.needs_full_sync = False
         services = {item.service_id: item for frame in frames for item in frame.services}
         nodes = {item.node_id: item for frame in frames for item in frame.nodes}
         networks = {item.network_id: item for frame in frames for item in frame.networks}

@@ -230,11 +230,13 @@ class PathTracker:
             itertools.islice(self._undecided.values(), UNDECIDED_LIMIT),
             itertools.islice(self._sampled.values(), SAMPLED_LIMIT),
             retried,
-            self._select_witnesses(),
         )
         self._probed = {path.target.key: path for path in selected}
+        witnesses = {path.target.key: path for path in self._select_witnesses()}
+        # The silence of a lost node is expected, so only its response counts.
+        self._probed |= {k: path for k, path in witnesses.items() if k.node_id not in self._lost}
         probes = []
-        for key, path in self._probed.items():
+        for key, path in (self._probed | witnesses).items():
             path.quality.sent += 1
             has_failed = self.avoided.get(key, PathState.OK).is_failed
             is_thorough = path.drops_pings or path.streak > 0 or has_failed
@@ -258,9 +260,13 @@ class PathTracker:
             yield ring[WATCHED_PEERS + self._round % (len(ring) - WATCHED_PEERS)]
 
     def _select_witnesses(self) -> Iterator[Path]:
-        """Yield paths from all around the ring, if the last round suggests isolation."""
-        for ring in self._rings.values() if 0 < self._silent_rounds < FAILURE_ROUNDS else ():
-            yield from ring[:: 1 + len(ring) // WITNESS_LIMIT]
+        """Yield paths from all around the ring, if the last round suggests isolation.
+
+        They include lost nodes, because managers without a quorum cannot record a node's return.
+        """
+        if self._silent_rounds:
+            stride = 1 + len(self.paths) // WITNESS_LIMIT
+            yield from itertools.islice(self.paths.values(), 0, None, stride)
 
     def _advance(self, now: float, path: Path, result: PathState) -> None:
         key = path.target.key

@@ -11,7 +11,14 @@ from dataclasses import dataclass, field
 
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, PORTS, Addresses, Layout
 from skep.domain import mesh
-from skep.domain.address import DOCKER_PORT, IMAGES_PORT, WEB_UI_PORT, is_plain_ip, is_public
+from skep.domain.address import (
+    DOCKER_PORT,
+    IMAGES_PORT,
+    READINESS_PORT,
+    WEB_UI_PORT,
+    is_plain_ip,
+    is_public,
+)
 from skep.domain.rows.nodes import OverlayPorts
 from skep.errors import Rejected
 from skep.machine.preflight.own_address import is_translated
@@ -120,6 +127,7 @@ def _check_tcp_ports(node: NodePlan, findings: Findings) -> None:
         (own, PORTS.agent_metrics, ""),
         (own, PORTS.netproxy_metrics, ""),
         (own, IMAGES_PORT, "cluster images, backups and volume moves"),
+        ("0.0.0.0", READINESS_PORT, "the readiness URL"),
     ]
     for listening in _list_manager_hosts(node.addresses) if node.is_manager else ():
         ports += [(listening, p, "") for p in (PORTS.control, PORTS.raft, PORTS.manager_metrics)]

@@ -9,6 +9,7 @@ import pytest
 from skep.domain.messages.endpoints import Endpoint, NetworkEntry
 from skep.domain.rows.datapaths import PathState
 from skep.manager.orchestration.dispatcher.core import datapaths
+from skep.manager.orchestration.endpoints import service
 from skep.manager.orchestration.scheduler.core import spread
 from skep.netproxy.core.probes import PathKey, Signal
 from skep.netproxy.kernel.core import service_plan
@@ -49,7 +50,7 @@ def _reset_if_silent(successor: object, *, is_answering: bool, **_: bool) -> dep
     return departures.Action.VERIFY if is_answering else departures.Action.RESET
 
 
-_LOSSY, _POWER = "lossy-paths", "short-power-cuts"
+_LOSSY, _POWER, _READY = "lossy-paths", "short-power-cuts", "node-readiness"
 _UNROUTED = "traffic follows the paths"
 
 ABLATIONS = {
@@ -73,6 +74,15 @@ ABLATIONS = {
     ),
     "loss causes no writes": Ablation(
         _report_every_measurement, _LOSSY, range(2), ("without writes",)
+    ),
+    "an isolated node is not ready": _ablate(
+        tracker.PathTracker, "are_all_silent", False, "after its isolation", _READY
+    ),
+    "loss of quorum does not end readiness": _ablate(
+        tracker.PathTracker, "are_all_silent", True, "without a quorum", _READY
+    ),
+    "a leaderless manager does not keep a node ready": _ablate(
+        service, "replace", lambda lost, **_: lost, "leaderless manager", _READY
     ),
     "resets for tasks that are gone": _ablate(
         departures, "find_departed", lambda *_: (), "idle clients notice", _POWER

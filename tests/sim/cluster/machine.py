@@ -30,6 +30,7 @@ from skep.domain.rows.nodes import (
 )
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.netproxy.adapters.sleep import start_monitor
+from skep.netproxy.adapters.status import find_readiness
 from skep.netproxy.adapters.workercalls import RouterPorts, add_router_ports_handler
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.actor import (
@@ -42,6 +43,7 @@ from skep.netproxy.endpoint_watcher.actor import (
 from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
+from skep.netproxy.readiness.core import Readiness
 from skep.runtime.env import Env
 from skep.runtime.supervisor import Child, Supervisor
 from skep.worker.agent.actor import AgentConfig, AgentRuntime, AgentView
@@ -184,6 +186,7 @@ class Worker:
         self.view: AgentView | None = None
         self.dependencies = Dependencies()
         self.progress = Progress()
+        self.find_readiness: Callable[[], Readiness] = lambda: Readiness.NO_STATE
         self.resolver: ImageResolver | None = None
         self.check_image: CheckImage | None = None
         self.architecture = ""
@@ -330,6 +333,7 @@ class Worker:
         node = NodeNetwork(env, ids, plane, names, None)
         network = self.network = ObservedNetwork(node)
         progress = self.progress = Progress()
+        self.find_readiness = lambda: find_readiness(env.now(), progress, node, False)
         identity = Identity(*ids, self.managers, env.ids.new_id(), self.address)
         mailbox = make_mailbox()
         watcher = Child(

@@ -10,10 +10,12 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from skep.client import Cluster
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import replace
-from skep.domain.rows.nodes import Node
+from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import (
+    PROCESS,
     EndpointMode,
     NetworkSpec,
     NetworkUse,
@@ -25,6 +27,7 @@ from skep.domain.spec.service import (
 )
 from skep.netproxy.network.core.names import lookup
 from skep.netproxy.paths.core.tracker import NEW_PEER_GRACE_S
+from skep.netproxy.readiness.core import Readiness
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker
 from tests.sim.cluster.overlay import Overlay
@@ -34,6 +37,7 @@ from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 WITHIN_S, LOSS_WITHIN_S = 10.0, 60.0
 POLL_S = 0.05
+UNREADY_WITHIN_S = 6.0
 TASK = TaskSpec(run=RunSpec(command=("web",)), networks=(NetworkUse(network="net"),))
 WEB = ServiceSpec(name="web", mode=ServiceMode.GLOBAL, task=TASK, ports=(Port(target=80),))
 
@@ -192,6 +196,49 @@ async def asymmetric_partitions(world: World) -> None:
         await _block_without_managers(run, *world.rng("pair").sample(sorted(run.names), 2))
         if restarted := [name for name, count in starts.items() if cluster.starts[name] != count]:
             raise Violation(f"failed paths have replaced the tasks of {restarted}")
+
+
+async def node_readiness(world: World) -> None:
+    """Check every node's readiness during a drain, isolations and a loss of quorum."""
+    with errors_are_problems(world):
+        run = await _start(world)
+        cluster, victim = run.cluster, world.rng("paths").choice(run.cluster.workers)
+        peers = [worker for worker in cluster.workers if worker is not victim]
+        links = {link for w in peers for link in ((w.name, victim.name), (victim.name, w.name))}
+
+        async def expect(result: Readiness, why: str, within_s: float = UNREADY_WITHIN_S) -> None:
+            def is_true() -> bool:
+                if any(peer.find_readiness() is not Readiness.READY for peer in peers):
+                    raise Violation(f"a working node is not ready {why}")
+                return victim.find_readiness() is result
+
+            await world.eventually(f"{result.name} {why}", is_true, within_s=within_s)
+            await run.hold(f"{result.name} {why}", is_true, 2 * WITHIN_S)
+
+        await expect(Readiness.READY, "at first")
+        await run.client.nodes.update(victim.name, availability=Availability.DRAIN)
+        await expect(Readiness.DRAINED, "after a drain")
+        await run.client.nodes.update(victim.name, availability=Availability.ACTIVE)
+        # No router serves in this simulation.
+        router = Router(PROCESS, "traefik", constraints=(f"node.id=={victim.name}",))
+        await run.client.services.create(router_spec(router, shares_machine=True))
+        await expect(Readiness.NO_ROUTER, "with a router")
+        await run.client.services.remove("ingress")
+        run.overlay.blocked = links
+        await expect(Readiness.READY, "while it reaches the leader")
+        run.overlay.blocked = set()
+        await expect(Readiness.READY, "after a repair")
+        run.overlay.blocked = links
+        cluster.isolate(victim.name)
+        await expect(Readiness.ISOLATED, "after its isolation")
+        run.overlay.blocked = set()
+        world.network.heal_all()
+        await expect(Readiness.READY, "after its return")
+        for name in world.rng("managers").sample(sorted(cluster.managers), 2):
+            world.nodes[name].crash()
+        await expect(Readiness.READY, "without a quorum")
+        run.overlay.blocked = links
+        await expect(Readiness.ISOLATED, "with only a leaderless manager")
 
 
 async def _stall_netproxy(run: _Run, worker: Worker) -> None:

@@ -6,12 +6,14 @@ import asyncio
 
 import pytest
 
+from skep.domain.base import decoder, encode, replace
 from skep.domain.messages.endpoints import EndpointUpdate, NetproxyApplied
 from skep.domain.messages.netproxy_errors import (
     NetproxyError,
 )
 from skep.netproxy.endpoint_watcher.actor import RootDropped
 from skep.netproxy.endpoint_watcher.core.selector import SILENCE_LIMIT_S
+from skep.netproxy.endpoint_watcher.saved import STATE_FILE, SavedState
 from tests.unit.netproxy.support import (
     LOOPS,
     FakeManager,
@@ -184,6 +186,20 @@ def test_restart_without_managers_serves_from_disk(loop: str) -> None:
             conversation = await manager.wait_for_watcher("a", 1)
             assert conversation.hello == 6
         await task.stop()
+
+    run(loop, scenario())
+
+
+def test_state_of_an_earlier_release_is_replaced_in_full(loop: str) -> None:
+    async def scenario() -> None:
+        disk, host, manager = MemoryDisk(), fresh_host(), FakeManager()
+        async with Netproxy("a", {"m:1": manager}, disk, host) as a:
+            await publish(manager, [a], full_snapshot(5, service(), nodes=(a,)))
+        saved = decoder(SavedState)(disk.read(STATE_FILE) or b"")
+        await disk.replace(STATE_FILE, encode(replace(saved, has_readiness=False)))
+        async with Netproxy("a", {"m:1": manager}, disk, host) as a:
+            conversation = await manager.wait_for_watcher("a", 1)
+            assert (a.progress.applied_version, conversation.hello) == (5, 0)
 
     run(loop, scenario())
 

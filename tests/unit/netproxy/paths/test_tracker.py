@@ -177,3 +177,36 @@ def test_ingress_router_avoids_failed_paths() -> None:
         0, healthy.services, healthy.nodes, healthy.networks, avoided=avoided
     )
     assert [target.addresses for target in targets(snapshot, KernelAddressing())] == [("in2",)]
+
+
+@pytest.mark.parametrize("peers", [1, 2, 999])
+def test_isolation_is_known_as_soon_as_one_failure(peers: int) -> None:
+    rounds = Rounds(peers)
+    rounds.run(3)
+    rounds.respond = lambda probe: Signal.NONE
+    rounds.run(FAILURE_ROUNDS - 1)
+    assert not rounds.tracker.are_all_silent
+    rounds.run(1)
+    assert rounds.tracker.are_all_silent
+    rounds.respond = lambda probe: Signal.FULL
+    rounds.run(1)
+    assert not rounds.tracker.are_all_silent
+
+
+@pytest.mark.parametrize(("peers", "lost"), [(0, 0), (2, 1), (100, 60)])
+def test_loss_of_some_peers_is_not_isolation(peers: int, lost: int) -> None:
+    rounds = Rounds(peers)
+    silent = set(list(rounds.tracker.paths)[:lost])
+    rounds.respond = lambda probe: Signal.NONE if probe.target.key in silent else Signal.FULL
+    for _ in range(10 * FAILURE_ROUNDS):
+        rounds.run(1)
+        assert not rounds.tracker.are_all_silent
+
+
+def test_peer_that_responds_counts_although_the_managers_have_lost_it() -> None:
+    rounds = Rounds(2)
+    rounds.tracker.set_lost(rounds.now, {key(2).node_id})
+    rounds.silence(1)
+    for _ in range(10 * FAILURE_ROUNDS):
+        rounds.run(1)
+        assert not rounds.tracker.are_all_silent
