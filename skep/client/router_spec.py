@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from skep.domain import ingress
+from skep.domain.address import READINESS_LEAD_S
 from skep.domain.base import SECOND_NS, Pairs, pairs
 from skep.domain.messages.attach import ROUTER_FILE, ROUTER_PLUGIN, ROUTER_SOCKET
 from skep.domain.messages.history import LATENCY_BOUNDS_S
@@ -26,13 +27,15 @@ from skep.domain.spec.storage import Mount, MountKind
 ROUTER_DIR = "{{.Node.Router}}"
 CONTAINER_ROUTER_DIR = "/run/skep-router"
 # Time for in-flight requests to finish when the router is replaced.
-GRACE_NS = 15 * SECOND_NS
+GRACE_NS = (READINESS_LEAD_S + 15) * SECOND_NS
 # Service metrics cost about 7% of the router's throughput, and Traefik cannot limit them to the
 # services in a canary release. These settings of Go's garbage collector recover some of it, at
 # the cost of memory under load. See docs/guides/metrics.md.
 GO_SETTINGS = (("GODEBUG", "gcshrinkstackoff=1"), ("GOGC", "200"))
 # The user's settings follow this argument.
 _LAST_FLAG = "--global.sendAnonymousUsage=false"
+_TRUST_FLAG = "--entryPoints.{}.forwardedHeaders.trustedIPs="
+_LEAD_FLAG = "--entryPoints.{}.transport.lifeCycle.requestAcceptGraceTimeout={}s"
 
 
 class Router(NamedTuple):
@@ -48,6 +51,8 @@ class Router(NamedTuple):
     """Service labels that configure the ACME certificate authority."""
     settings: Pairs = ()
     """Additional Traefik static configuration."""
+    trusted_proxies: tuple[str, ...] = ()
+    """The networks whose `X-Forwarded-*` headers the router accepts."""
 
 
 def is_on_one_machine(nodes: Iterable[Node]) -> bool:
@@ -108,8 +113,10 @@ def read_router(spec: ServiceSpec) -> Router:
     """Return the settings from which `router_spec` built a spec."""
     run = spec.task.run
     http_port, https_port = ingress.ports_of(spec) or (80, 443)
-    arguments = run.args[run.args.index(_LAST_FLAG) + 1 :] if _LAST_FLAG in run.args else ()
-    settings = (argument.removeprefix("--").partition("=") for argument in arguments)
+    end = run.args.index(_LAST_FLAG) if _LAST_FLAG in run.args else len(run.args)
+    settings = (argument.removeprefix("--").partition("=") for argument in run.args[end + 1 :])
+    flag = _TRUST_FLAG.format(HTTP)
+    trusted = (text.removeprefix(flag) for text in run.args[:end] if text.startswith(flag))
     acme_labels = (ingress.ACME_SERVER, ingress.ACME_EMAIL, ingress.ACME_ROOT)
     return Router(
         engine=spec.task.engine,
@@ -121,6 +128,7 @@ def read_router(spec: ServiceSpec) -> Router:
         settings=tuple(
             (name, value if has_value else "true") for name, has_value, value in settings
         ),
+        trusted_proxies=tuple(network for text in trusted for network in text.split(",")),
     )
 
 
@@ -133,12 +141,18 @@ def _arguments(router: Router, directory: str, host: str, ping: str) -> tuple[st
         host: Address to listen on, or "" for all addresses.
         ping: Argument that sets the address of the health check.
     """
+    trusted = ",".join(router.trusted_proxies)
+    # A stopping router fails its health check, and so ends its node's readiness, but keeps serving.
+    # Nodes that share a machine have no load balancer to wait for.
+    lingering = () if host else (HTTP, HTTPS, ingress.PING)
     return (
         f"--entryPoints.{HTTP}.address={host}:{router.http_port}",
         f"--entryPoints.{HTTP}.asDefault=true",
         f"--entryPoints.{HTTPS}.address={host}:{router.https_port}",
         f"--entryPoints.{HTTPS}.asDefault=true",
         f"--entryPoints.{HTTPS}.http.tls=true",
+        *(_TRUST_FLAG.format(name) + trusted for name in (HTTP, HTTPS) if trusted),
+        *(_LEAD_FLAG.format(name, READINESS_LEAD_S) for name in lingering),
         ping,
         f"--ping.entryPoint={ingress.PING}",
         # netproxy polls this entry point for the applied configuration.

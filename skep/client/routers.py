@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from ipaddress import ip_network
 
 from skep.client.adapters.traefik import find_local_traefik
 from skep.client.cluster import Cluster
@@ -11,6 +12,7 @@ from skep.client.router_spec import Router, is_on_one_machine
 from skep.domain import ingress
 from skep.domain.address import SKEP_PORTS
 from skep.domain.base import Pairs, pairs
+from skep.domain.port_access import merge_networks
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import DOCKER, PROCESS, PortMode, ServiceSpec
@@ -40,6 +42,30 @@ def build_acme_labels(authority: str, email: str, root: str) -> Pairs:
         raise InvalidArgument(f"invalid --certificates: must be {names}, or an https:// URL")
     labels = {ingress.ACME_SERVER: server, ingress.ACME_EMAIL: email, ingress.ACME_ROOT: root}
     return pairs((name, value) for name, value in labels.items() if value)
+
+
+def parse_trusted_proxies(texts: Iterable[str]) -> tuple[str, ...]:
+    """Return the networks in lists of IP addresses and CIDR ranges, separated by commas or spaces.
+
+    Raises:
+        InvalidArgument: An entry is invalid, or the networks include every client.
+    """
+    entries = [entry for text in texts for entry in text.replace(",", " ").split()]
+    for entry in entries:
+        try:
+            ip_network("" if "%" in entry else entry)
+        except ValueError:
+            raise InvalidArgument(
+                f"invalid trusted proxy {entry[:60]!r}: must be an IP address, or a network "
+                "without host bits, such as 10.0.0.0/8"
+            ) from None
+    networks = merge_networks(entries)
+    if everyone := next((network for network in networks if network.endswith("/0")), ""):
+        raise InvalidArgument(
+            f"invalid trusted proxy {everyone}: any client could forge its address; specify only "
+            "the addresses of your proxies"
+        )
+    return networks
 
 
 async def check_ports(cluster: Cluster, http_port: int, https_port: int) -> None:

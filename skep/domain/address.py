@@ -16,6 +16,8 @@ CONTROL_PORT, RAFT_PORT = 7410, 7411
 """The TCP ports of a manager's control API, and of Raft."""
 READINESS_PORT, READINESS_PATH = 7412, "/ready"
 """Where netproxy tells load balancers, over plain HTTP, whether its node should get traffic."""
+READINESS_LEAD_S = 5
+"""How long a node keeps serving after its readiness has ended for a reboot or a router's stop."""
 MANAGER_METRICS_PORT = 7413
 DOCKER_PORT = 7416
 """The TLS port on which managers serve the Docker API."""

@@ -111,6 +111,16 @@ def find_hazards(services: Collection[tuple[Service, Claimant]]) -> dict[str, li
     return hazards
 
 
+def iter_protected_over_https(claimants: Collection[Claimant]) -> Iterator[Router]:
+    """Yield the routers that may refuse a request, and that match no plain HTTP request."""
+    resolver = _Resolver(claimants)
+    for claimant in claimants:
+        for router in read_routers(claimant.labels):
+            is_https_only = router.has_tls or HTTP not in router.entry_points
+            if is_https_only and resolver.find_protection(claimant, router):
+                yield router
+
+
 def _find_missing(resolver: _Resolver, claimant: Claimant) -> Iterator[Hazard]:
     for router in read_routers(claimant.labels):
         missing = (name for name, item in resolver.expand(claimant, router) if not item.is_defined)

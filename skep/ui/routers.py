@@ -55,6 +55,7 @@ async def _read_values(cluster: Cluster, service: Service | None) -> dict[str, o
         "image" if router.engine == DOCKER else "program": router.program,
         "http_port": router.http_port,
         "https_port": router.https_port,
+        "trusted_proxies": ", ".join(router.trusted_proxies),
     }
 
 
@@ -103,6 +104,7 @@ def _parse_router(params: Params, current: Router) -> Router:
         http_port=current.http_port if http_port is None else http_port,
         https_port=current.https_port if https_port is None else https_port,
         labels=_parse_authority(params),
+        trusted_proxies=routers.parse_trusted_proxies([str(params.get("trusted_proxies") or "")]),
     )
 
 
@@ -128,6 +130,7 @@ def _format_command(router: Router) -> str:
         ("--email", lookup(router.labels, ingress.ACME_EMAIL)),
         ("--ca-file", lookup(router.labels, ingress.ACME_ROOT) and "ca.pem"),
         *(("--constraint", constraint) for constraint in router.constraints),
+        *(("--trusted-proxy", network) for network in router.trusted_proxies),
         *(("--set", f"{name}={value}") for name, value in router.settings),
     )
     words = (word for flag, value in flags if value for word in (flag, value))
@@ -198,6 +201,11 @@ _FIELDS = (
     ),
     Field(name="http_port", label="HTTP port", kind="number", is_required=True),
     Field(name="https_port", label="HTTPS port", kind="number", is_required=True),
+    Field(
+        name="trusted_proxies",
+        label="Trusted proxies",
+        help="Optional. The networks of a CDN, tunnel or load balancer, such as 10.0.0.0/8.",
+    ),
 )
 
 CHANGES = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from skep.domain.address import READINESS_LEAD_S
 from skep.domain.base import ClusterId, NodeId, replace
 from skep.domain.messages.session import SESSION_FORMAT, RegisterRequest
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, REBOOT_ERROR_ATTRIBUTE, Availability, Node
@@ -87,6 +88,14 @@ def test_only_a_new_boot_restores_the_availability(
     boot(stage, "n1", "second")
     assert run(stage).phase is OperationPhase.COMPLETED
     assert (stage.node("n1").availability, ordered(stage)) == (availability, [])
+
+
+def test_empty_node_is_drained_for_a_while_before_its_order(stage: Stage) -> None:
+    start(stage, "n1")
+    assert "load balancers" in describe_status(run(stage, READINESS_LEAD_S))
+    assert (stage.node("n1").availability, ordered(stage)) == (Availability.DRAIN, [])
+    run(stage, 1)
+    assert ordered(stage) == ["n1"]
 
 
 def test_stops_if_a_node_does_not_return_while_there_is_a_leader(stage: Stage) -> None:
@@ -226,7 +235,7 @@ def test_suspended_order_times_out_with_its_reason(stage: Stage) -> None:
 def test_new_leader_waits_until_it_knows_which_managers_respond(stage: Stage) -> None:
     make_managers(stage)
     start(stage, "n1")
-    run(stage, 1)
+    run(stage, READINESS_LEAD_S)
     for _ in ("first order", "repeated order"):
         run(stage, 2, leading_s=0)
         assert ordered(stage) == []

@@ -16,6 +16,7 @@ from skep.domain.base import ServiceId, pairs, replace
 from skep.domain.claims import Claimant, read_routers, resolve_claims
 from skep.domain.ingress import APPLIED_PATH, PING
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
+from skep.domain.protection import iter_protected_over_https
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import COMMON_REDIRECT, HTTP, HTTPS, NO_BACKEND, REFUSE, TO_HTTPS
 from skep.netproxy.core.addressing import Addressing
@@ -97,7 +98,7 @@ def build_listing(  # noqa: PLR0913 - independent inputs
     targets, limiter = tuple(targets), limiter or SeriesLimiter()
     services = [target.service for target in targets]
     labels_of = _resolve_labels(services, limiter)
-    guards = _guard_routers(labels_of.values())
+    guards = _guard_routers(labels_of.values()) | _guard_forwarded(labels_of)
     splitters = {
         row.name: Splitter(
             row.service_id, limiter.suffix_of(row.service_id), labels_of[row.name], row.split
@@ -176,6 +177,32 @@ def _guard_routers(services: Collection[dict[str, str]]) -> dict[str, str]:
             fields |= {"priority": str(rank - 1), "middlewares": REFUSE, "service": NO_BACKEND}
             fields[_METRICS] = "false"
             guards |= {f"{prefix}-guard.{field}": text for field, text in fields.items() if text}
+    return guards
+
+
+def _guard_forwarded(labels_of: Mapping[str, dict[str, str]]) -> dict[str, str]:
+    """Return the labels of routers that keep forwarded HTTPS requests from bypassing middlewares.
+
+    A trusted proxy may send such a request to the HTTP port. A redirect to HTTPS then passes it to
+    the service, without the authentication that only the HTTPS router has. Traefik overwrites the
+    header for all other clients, so these routers never match their requests.
+    """
+    # The names in the labels are already unique across services.
+    claimants = [Claimant(ServiceId(name), name, "", pairs(labels_of[name])) for name in labels_of]
+    guards: dict[str, str] = {}
+    for router in iter_protected_over_https(claimants):
+        matcher = "HeadersRegexp" if router.is_old_syntax else "HeaderRegexp"
+        fields = {
+            "rule": f"({router.rule}) && {matcher}(`X-Forwarded-Proto`, `(?i)https|wss`)",
+            "rulesyntax": "v2" if router.is_old_syntax else "",
+            "entrypoints": HTTP,
+            "priority": str(_FIRST - 1),
+            "middlewares": REFUSE,
+            "service": NO_BACKEND,
+            _METRICS: "false",
+        }
+        prefix = f"{_ROUTERS}{router.name}-forwarded"
+        guards |= {f"{prefix}.{field}": text for field, text in fields.items() if text}
     return guards
 
 

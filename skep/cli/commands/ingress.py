@@ -44,6 +44,7 @@ def enable(options: IngressEnableOptions) -> None:
         from skep.cli.cluster import service_wait
 
         _validate(options)
+        trusted_proxies = routers.parse_trusted_proxies(options.trusted_proxy)
         await routers.check_ports(cluster, options.http_port, options.https_port)
         nodes = await cluster.nodes.list()
         existing = await routers.find_router(cluster)
@@ -68,6 +69,7 @@ def enable(options: IngressEnableOptions) -> None:
             constraints=constraints,
             labels=_acme_labels(options),
             settings=lists.named_values("--set", options.set),
+            trusted_proxies=trusted_proxies,
         )
         spec = router_spec(router, shares_machine=is_on_one_machine(nodes))
         service = await routers.deploy_router(cluster, spec)

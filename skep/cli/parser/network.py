@@ -145,6 +145,7 @@ class IngressEnableOptions(ClusterOptions, RolloutOptions):
     certificates: str | None
     email: str
     ca_file: str | None
+    trusted_proxy: list[str]
     set: list[str]
 
 
@@ -187,6 +188,8 @@ def ingress(ingress: Subparsers) -> None:
     enable.value("--certificates", "AUTHORITY", text)
     enable.value("--email", "ADDRESS", "contact address for notices from the CA", default="")
     enable.value("--ca-file", "FILE", "root certificate of a private CA")
+    text = "accept X-Forwarded-* headers from this address or network; can be repeated"
+    enable.values("--trusted-proxy", "CIDR", text)
     text = "set a Traefik static configuration option, such as accessLog=true"
     enable.values("--set", "NAME=VALUE", text)
     enable.switch("-q --quiet", "suppress progress output")

@@ -38,6 +38,7 @@ from skep.explain.conditions import explain_status
 from skep.manager.operations import transitions
 from skep.manager.operations.core.step import Step
 from skep.manager.operations.driver import Job
+from skep.manager.operations.reboots.core import steps as reboot_steps
 from skep.manager.operations.registry import get_driver
 from tests.sim.environment.world import SeedFailed, Violation, World, simulate
 from tests.sim.operations.commands import COMMANDS, Command, Effect
@@ -159,6 +160,8 @@ class _Gate:
         with (
             mock.patch.object(transitions, "advance", gated_advance),
             mock.patch.object(Job, "commit", gated_commit),
+            # A reboot that waited for load balancers would never overlap the scene's short outages.
+            mock.patch.object(reboot_steps, "READINESS_LEAD_S", 0),
         ):
             yield self
 

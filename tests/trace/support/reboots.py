@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+from skep.domain.address import READINESS_LEAD_S
 from skep.domain.base import SECOND_NS, Pairs, replace
 from skep.domain.rows.nodes import BOOT_ATTRIBUTE, REBOOT_ATTRIBUTE
 from skep.domain.rows.operations import Operation, OperationKind, OperationPriority
@@ -45,7 +46,11 @@ def start(stage: Stage, *names: str, accept: bool = False) -> Operation:
 
 
 def run(
-    stage: Stage, seconds: int = 5, *, unreachable: str = "", leading_s: int = 999
+    stage: Stage,
+    seconds: int = READINESS_LEAD_S + 3,
+    *,
+    unreachable: str = "",
+    leading_s: int = 999,
 ) -> Operation:
     facts = LeaderFacts(None, (unreachable,), leading_s * SECOND_NS, lambda task: 0)
     for _ in range(seconds):

@@ -10,6 +10,7 @@ import pytest
 
 from skep.cli.commands import ingress as commands
 from skep.client import routers
+from skep.client.errors import InvalidArgument
 from skep.client.hosts import HostRow, list_hosts
 from skep.client.router_spec import Router, is_on_one_machine, router_spec
 from skep.domain import ingress
@@ -236,3 +237,17 @@ def test_missing_protection_is_reported_by_every_command(shell: Shell) -> None:
     assert refused in shell.err
     shell.skep("cluster status --format json")
     assert "routes of shop_web are missing protection" in shell.out
+
+
+def test_trusted_proxies_are_validated_and_merged() -> None:
+    texts = ("10.0.0.0/8, 10.1.2.3", "::1")
+    assert routers.parse_trusted_proxies(texts) == ("10.0.0.0/8", "::1/128")
+    for text in (
+        "proxy.example.org",
+        "10.0.0.1/8",
+        "fe80::1%eth0",
+        "::/0",
+        "0.0.0.0/1,128.0.0.0/1",
+    ):
+        with pytest.raises(InvalidArgument, match="invalid trusted proxy"):
+            routers.parse_trusted_proxies([text])

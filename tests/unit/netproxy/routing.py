@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 from skep.client.router_spec import Router, router_spec
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, pairs
@@ -31,12 +32,23 @@ LABELS = {
 }
 
 
+def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), LIMIT_S))
+
+
+def insecure_tls() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
 class Web:
     """An HTTP task with keep-alive that responds once it has read the whole request body."""
 
     def __init__(self) -> None:
         self.host = fresh_host()
         self.connections: list[asyncio.StreamWriter] = []
+        self.last_head = b""
         # Responses with the status 444 are held back.
         self.is_holding, self.can_respond = asyncio.Event(), asyncio.Event()
 
@@ -54,7 +66,7 @@ class Web:
         self.connections.append(writer)
         try:
             while True:
-                head = (await reader.readuntil(b"\r\n\r\n")).lower()
+                head = self.last_head = (await reader.readuntil(b"\r\n\r\n")).lower()
                 length = head.partition(b"content-length: ")[2].partition(b"\r\n")[0]
                 await reader.readexactly(int(length or 0))
                 # The path selects the status code.
@@ -126,7 +138,7 @@ async def wait_until_routed(host: str, name: bytes) -> None:
 
 @asynccontextmanager
 async def routing(
-    directory: Path, tasks: list[Web], *settings: tuple[str, str]
+    directory: Path, tasks: list[Web], *settings: tuple[str, str], trusted: tuple[str, ...] = ()
 ) -> AsyncIterator[tuple[RouterServer, str]]:
     """Run Traefik with routes to the tasks, and yield the netproxy's server and Traefik's
     address.
@@ -137,7 +149,7 @@ async def routing(
     server.set_files(RouterFiles(ports=(HTTP_PORT, HTTPS_PORT)))
     await server.update(snapshot(1, *tasks))
     router = Router(PROCESS, install_traefik(), HTTP_PORT, HTTPS_PORT, settings=settings)
-    run = router_spec(router, shares_machine=True).task.run
+    run = router_spec(router._replace(trusted_proxies=trusted), shares_machine=True).task.run
     texts = (*run.command, *run.args, run.working_dir)
     *command, working_dir = (
         text.replace("{{.Node.Address}}", host).replace("{{.Node.Router}}", str(directory))

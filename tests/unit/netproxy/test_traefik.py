@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
-from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -18,10 +15,11 @@ from skep.netproxy.router.core import series
 from tests.unit.netproxy.routing import (
     HTTP_PORT,
     HTTPS_PORT,
-    LIMIT_S,
     OK,
     Web,
+    insecure_tls,
     routing,
+    run_scenario,
     send_requests,
     service,
     snapshot,
@@ -29,16 +27,6 @@ from tests.unit.netproxy.routing import (
 )
 
 pytestmark = pytest.mark.host("micromamba")
-
-
-def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(scenario(), LIMIT_S))
-
-
-def insecure_tls() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context
 
 
 def test_connections_to_tasks_are_reused(tmp_path: Path) -> None:

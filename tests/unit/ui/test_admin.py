@@ -32,6 +32,7 @@ def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]])
 def test_router_settings_are_read_back_from_the_spec(engine: str) -> None:
     labels = ((ingress.ACME_SERVER, "https://ca.example.org"),)
     router = Router(engine, "traefik", 81, 444, ("node.role==worker",), labels, (("a.b", "c=d"),))
+    router = router._replace(trusted_proxies=("10.0.0.0/8", "2001:db8::/32"))
     assert read_router(router_spec(router, shares_machine=False)) == router
 
 
@@ -41,6 +42,7 @@ async def read_https_step(sdk: Cluster) -> Any:
 
 def test_enabling_https_keeps_the_other_settings_of_the_router(cluster: InProcessCluster) -> None:
     router = Router(PROCESS, "/opt/traefik", 81, 444, ("node.role==worker",), (), (("a", "b"),))
+    router = router._replace(trusted_proxies=("10.0.0.0/8", "::1/128"))
 
     async def script(sdk: Cluster) -> None:
         await sdk.services.create(router_spec(router, shares_machine=False))
@@ -51,7 +53,8 @@ def test_enabling_https_keeps_the_other_settings_of_the_router(cluster: InProces
         plan = await plan_and_apply(sdk, offer["change"], **values)
         assert plan["command"] == (
             "skep ingress enable --program /opt/traefik --http-port 81 --https-port 444 "
-            "--certificates letsencrypt --constraint node.role==worker --set a=b"
+            "--certificates letsencrypt --constraint node.role==worker "
+            "--trusted-proxy 10.0.0.0/8 --trusted-proxy ::1/128 --set a=b"
         )
         assert any("terms of service" in effect for effect in plan["effects"])
         changed = read_router((await sdk.services.get("ingress")).service.spec)

@@ -14,6 +14,7 @@ nothing starts on a node that is about to go down.
 
 from __future__ import annotations
 
+from skep.domain.address import READINESS_LEAD_S
 from skep.domain.base import SECOND_NS, lookup, replace
 from skep.domain.rows.nodes import (
     BOOT_ATTRIBUTE,
@@ -120,7 +121,13 @@ def _order_reboot(step: Step[Reboot], node: Node) -> None:
         # The orchestrator bounds this wait, unless a disruption budget requires it.
         step.update(unsafe_at_ns=0)
         step.wait(replace(wait, is_preemptible=True))
-    elif _is_clear(step, node):
+    elif not _is_clear(step, node):
+        return
+    elif node.description.has_netproxy and step.elapsed_ns < READINESS_LEAD_S * SECOND_NS:
+        detail = f"waiting for load balancers to stop using {node.name}"
+        wait = OperationWait(reason=WaitReason.NODE, subject=node.name, detail=detail)
+        step.wait(replace(wait, is_preemptible=True))
+    else:
         boot_id = lookup(node.description.attributes, BOOT_ATTRIBUTE) or ""
         tx.update(replace(node, reboot=replace(node.reboot, boot_id=boot_id)))
         step.enter(OperationPhase.REBOOTING)
