@@ -1,4 +1,4 @@
-"""Follows docs/guides/dns.md from a client on the internet, including the failures it describes."""
+"""Tests each node as docs/guides/dns.md describes. tests/drill covers the page's recipes."""
 
 from __future__ import annotations
 
@@ -16,11 +16,9 @@ def test_dns_page(topology: Topology) -> None:
     m1.skep("init")
     w1.join(m1)
     steps = text.read(ROOT / "docs/guides/dns.md")
-    listing, first, second, both = (
-        step.text.replace("192.0.2.10", w1.address).replace("192.0.2.11", m1.address)
-        for step in steps
-        if isinstance(step, text.Command)
-    )
+    commands = [step.text for step in steps if isinstance(step, text.Command)]
+    [curl] = [command for command in commands if command.startswith("curl")]
+    first, second = (curl.replace("192.0.2.10", server.address) for server in (w1, m1))
 
     def run(command: str) -> int:
         script = f"status=0; no_proxy='*' {command} >/dev/null || status=$?; echo $status"
@@ -30,7 +28,7 @@ def test_dns_page(topology: Topology) -> None:
     m1.skep("ingress", "enable", "--program", install_traefik())
     eventually(lambda: run(first) == HTTP_ERROR, WITHIN_S, "status 404")
     m1.deploy("shop", {"services": {"web": SERVICE}})
-    assert NAME in m1.skep(*listing.split()[1:])
+    assert NAME in m1.skep("ingress", "ls")
     # The first address belongs to a node without a task.
     eventually(lambda: run(first) == run(second) == 0, WITHIN_S, "both nodes")
 
@@ -43,7 +41,6 @@ def test_dns_page(topology: Topology) -> None:
     eventually(lambda: "Down" in m1.skep("node", "ls"), WITHIN_S, "the node is down")
     assert "1/1" in m1.skep("service", "ls")
     assert run(first) == TIMEOUT
-    assert run(both) == 0
 
     w1.configure(f"ip address delete {FLOATING_IP}/32 dev eth0")
     m1.configure(f"ip address add {FLOATING_IP}/32 dev eth0")
