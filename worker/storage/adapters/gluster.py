@@ -161,10 +161,7 @@ class Gluster:
 
     def save(self, desired: StorageDirective) -> None:
         """Persist the managers' directive."""
-        self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        temporary = self._directory / "pool.json.new"
-        temporary.write_bytes(msgspec.json.encode(desired))
-        temporary.rename(self._directory / "pool.json")
+        diskwork.replace(self._directory / "pool.json", msgspec.json.encode(desired))
 
     def reconcile(self, desired: StorageDirective) -> ReconcileResult:
         """Reconcile this node's storage with the desired state.

@@ -13,6 +13,7 @@ from importlib import resources
 from pathlib import Path
 
 from skep.errors import Rejected
+from skep.runtime import diskwork
 from skep.worker.engine.docker.core.daemonfile import with_runtime
 
 INSTALL_DIR = Path("/usr/local/lib/skep")
@@ -98,8 +99,12 @@ def reload_dockerd(pid: int) -> None:
 
 
 def write_atomically(path: Path, data: bytes, mode: int) -> None:
-    """Write a file atomically, since dockerd may read it at any moment."""
+    """Write a file atomically and durably. dockerd may read it at any moment, and after a boot."""
     temporary = path.with_name(path.name + ".new")
-    temporary.write_bytes(data)
-    temporary.chmod(mode)
+    with temporary.open("wb") as file:
+        file.write(data)
+        file.flush()
+        temporary.chmod(mode)
+        os.fsync(file.fileno())
     temporary.rename(path)
+    diskwork.sync_directory(path.parent)
