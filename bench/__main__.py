@@ -23,7 +23,7 @@ from bench.tables import BenchmarkRun, differences, replace_table
 ROOT = Path(__file__).parent.parent
 RESULTS_FILE = Path(__file__).with_name("figures.json")
 NAMES = (
-    *("cli", "cluster", "rollout", "switchover", "schedule", "autoscale", "neighbours"),
+    *("cli", "cluster", "rollout", "switchover", "failover", "schedule", "autoscale", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.growth", "swarm.mass_loss"),
     *("net", "paths", "mesh", "changes", "dns", "ingress", "canary", "sleep"),
     *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "logs", "ui"),

@@ -59,6 +59,7 @@ _PACKAGES = {
     "img2webp": "webp",
     "ip": "iproute2",
     "javac": "default-jdk-headless",
+    "mkfs.ext4": "e2fsprogs",
     "musl-gcc": "musl-tools",
     "nft": "nftables",
     "nginx": "nginx-light",

@@ -152,6 +152,12 @@ SUITES: Mapping[str, Suite] = {
         command=(*PYTEST, "-o", "faulthandler_timeout=0"),
         tools=("docker-registry", "openssl"),
     ),
+    "drill": Suite(
+        "power cuts and partitions on three managers, and the recipes for failover",
+        ("drill",),
+        command=(*_UNCAPTURED, "-o", "faulthandler_timeout=0"),
+        tools=("curl", "mkfs.ext4"),
+    ),
     "durability": Suite(
         "PostgreSQL on every type of storage",
         ("durability",),

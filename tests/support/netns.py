@@ -227,6 +227,38 @@ class Lab:
             self._switch.configure(f"ip link show {port}")
             self.command(self.path(node), "ip", "link", "show", "eth0")
 
+    def detach(self, node: str, *, is_detached: bool = True) -> None:
+        """Drop all of the node's packets, or pass them again. Unlike `cut`, its link stays up."""
+        port = f"p{self.nodes.index(node)}"
+        self._switch.configure(f"ip link set {port} {'nomaster' if is_detached else 'master br0'}")
+
+    def reset(self, node: str) -> None:
+        """Replace a node's namespace with a new, detached one, as a reboot does."""
+        port = f"p{self.nodes.index(node)}"
+        mac = self.command(self.path(node), "ip", "-brief", "link", "show", "eth0").split()[2]
+        self._switch.configure(f"ip link delete {port}")
+        subprocess.run(("ip", "netns", "delete", self.path(node).name), check=True)
+        host = Host(self.name, node)
+        self._switch.configure(
+            f"ip link add {port} mtu {PORT_MTU} up type veth "
+            f"peer eth0 address {mac} mtu {self._mtu} netns {host.path.name}"
+        )
+        address = f"{self.address(node)}/{UNDERLAY_PREFIX}"
+        host.configure(f"ip link set eth0 up; ip address add {address} dev eth0")
+
+    def partition(self, node: str, peers: Sequence[str]) -> None:
+        """Drop all frames between a node and its peers in the switch, until `heal`."""
+        port, *others = (f"p{self.nodes.index(name)}" for name in (node, *peers))
+        group = f"{{ {', '.join(others)} }}"
+        self._switch.nft(
+            "table bridge faults { chain forward { type filter hook forward priority 0; "
+            f"iifname {port} oifname {group} drop; iifname {group} oifname {port} drop; }}; }}"
+        )
+
+    def heal(self) -> None:
+        """Undo `partition`."""
+        self._switch.nft("delete table bridge faults")
+
     def remove(self) -> None:
         """Kill the processes from `start` and remove all namespaces. Idempotent."""
         for process in self._processes:

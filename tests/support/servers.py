@@ -9,11 +9,14 @@ that is disconnected, like a file server on a separate network.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
+import os
 import shutil
+import struct
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -35,7 +38,7 @@ mkdir -p root/mnt/shared root/etc/docker
 mount --bind lib root/var/lib
 mount --bind srv root/srv
 mount --bind ../shared root/mnt/shared
-for directory in /proc /sys /dev /tmp "${1%/*}" "$PYTHONPATH"; do
+for directory in /proc /sys /dev $4 "${1%/*}" "$PYTHONPATH"; do
     mkdir -p "root$directory"
     mount --rbind "$directory" "root$directory"
 done
@@ -52,10 +55,21 @@ dockerd >>"../$2.dockerd.log" 2>&1 &
 echo booted
 exec docker-init -- sleep infinity
 """
+_MOUNT_DISK = 'mount -o loop "$1.img" "$1"'
+_NEW_BOOT_ID = """
+cat /proc/sys/kernel/random/uuid >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
+"""
+# From linux/ext4.h. With this flag, the file system stops without writing its data or its journal.
+_FS_IOC_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2
 
 
 class DockerMachine:
     """A machine with its own Docker engine and root file system. `install` boots it first."""
+
+    _BOOT = _BOOT
+    _COMMON_DIRECTORY = "/tmp"
+    _AGENT_SETTINGS: Mapping[str, str] = {"shared_dir": "/mnt/shared"}
 
     def __init__(self, lab: netns.Lab, name: str, directory: Path) -> None:
         self.name = name
@@ -80,9 +94,13 @@ class DockerMachine:
             "cgroup-parent": f"/{self._lab.name}",
         }
         (self._disk / "daemon.json").write_text(json.dumps(config))
+        self._format_disk()
         self.boot()
         if images:
             self.execute("docker", "load", stdin=images)
+
+    def _format_disk(self) -> None:
+        """Do nothing, because the disk is a directory of the host."""
 
     def replace_disk(self) -> None:
         """Copy all files to a new disk, while the machine is off."""
@@ -94,7 +112,8 @@ class DockerMachine:
     def boot(self, mounts: str = "") -> None:
         """Run the script `mounts`, and start Docker and any configured Skep daemons."""
         self.reconnect()
-        script = ("sh", "-ec", _BOOT, "sh", self._disk, self.name, mounts)
+        arguments = (self._disk, self.name, mounts, self._COMMON_DIRECTORY)
+        script = ("sh", "-ec", self._BOOT, "sh", *arguments)
         self._system = BootedSystem(self._lab.path(self.name), script, self._environ())
         self._is_on = True
         self._mount_source()
@@ -152,6 +171,15 @@ class DockerMachine:
         """Plug the network in again."""
         self._lab.cut(self.name, is_cut=False)
 
+    @contextlib.contextmanager
+    def isolate(self, peers: Sequence[DockerMachine]) -> Iterator[None]:
+        """Drop all packets to and from some machines during the block. Others still reach it."""
+        self._lab.partition(self.name, [peer.name for peer in peers])
+        try:
+            yield
+        finally:
+            self._lab.heal()
+
     def start_skep(self, *programs: str) -> None:
         """Start daemons, by default all that `skep init` or `skep join` has configured."""
         for program in programs or MODULES:
@@ -159,8 +187,9 @@ class DockerMachine:
             if not config.exists():
                 continue
             if program == "agent":
-                settings = json.loads(config.read_text()) | {"shared_dir": "/mnt/shared"}
-                config.write_text(json.dumps(settings))
+                settings = json.loads(config.read_text())
+                if self._AGENT_SETTINGS:
+                    config.write_text(json.dumps({**settings, **self._AGENT_SETTINGS}))
                 self.node_ids.add(settings["node_id"])
             log = self._disk.with_name(f"{self.name}.{program}.log")
             module = MODULES[program]
@@ -222,18 +251,67 @@ class DockerMachine:
         }
 
 
+class VolatileMachine(DockerMachine):
+    """A machine that loses its unsynced writes and its network state with its power.
+
+    Its disk is ext4 on a loop device, which only the machine mounts, so `disk_path` and
+    `replace_disk` do not apply. It has a private /tmp and no external shared storage, and can
+    therefore run GlusterFS.
+    """
+
+    _BOOT = _MOUNT_DISK + _BOOT.replace('eval "$3"', _NEW_BOOT_ID + 'eval "$3"')
+    _COMMON_DIRECTORY = ""
+    _AGENT_SETTINGS: Mapping[str, str] = {}
+
+    def _format_disk(self) -> None:
+        image = self._disk.with_suffix(".img")
+        image.unlink(missing_ok=True)
+        mkfs = ("mkfs.ext4", "-q", "-E", "lazy_journal_init=1", "-d", self._disk, image, "8G")
+        subprocess.run(mkfs, check=True, stdout=subprocess.DEVNULL)
+
+    def disconnect(self) -> None:
+        """Drop all packets. The link stays up, so the machine gets no hint."""
+        self._lab.detach(self.name)
+
+    def reconnect(self) -> None:
+        """Pass packets again."""
+        self._lab.detach(self.name, is_detached=False)
+
+    def power_off(self) -> None:
+        """Drop all packets, discard everything that has not reached the disk, and kill."""
+        if not self._is_on:
+            return
+        self.disconnect()
+        # After an interrupt, the machine may be gone already.
+        with contextlib.suppress(FileNotFoundError):
+            descriptor = os.open(self.path("/var/lib"), os.O_RDONLY)
+            try:
+                fcntl.ioctl(descriptor, _FS_IOC_SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
+            finally:
+                os.close(descriptor)
+        super().power_off()
+        self._lab.reset(self.name)
+        # The next boot would otherwise get the file system that was shut down, with its cache.
+        losetup = ("losetup", "--associated", self._disk.with_suffix(".img"))
+        eventually(lambda: not subprocess.check_output(losetup), DEADLINE_S, "the disk is released")
+
+
 @contextlib.contextmanager
 def create_machines(
-    directory: Path, count: int, network: str = netns.PRIVATE
+    directory: Path,
+    count: int,
+    network: str = netns.PRIVATE,
+    kind: type[DockerMachine] = DockerMachine,
 ) -> Iterator[list[DockerMachine]]:
     """Provide machines n1, n2 and so on, not yet installed. Their logs stay in `directory`."""
     (directory / "shared/volumes").mkdir(parents=True, mode=0o700)
     with netns.lab(count, network=network) as lab:
-        machines = [DockerMachine(lab, name, directory) for name in lab.nodes]
+        machines = [kind(lab, name, directory) for name in lab.nodes]
         try:
             yield machines
         finally:
             for machine in machines:
                 machine.power_off()
                 shutil.rmtree(directory / machine.name, ignore_errors=True)
+                (directory / f"{machine.name}.img").unlink(missing_ok=True)
             remove_cgroups([lab.name])
