@@ -58,7 +58,7 @@ INTERNAL: Mapping[str, str] = {
     "Task": (
         "pinned_node_id uid steady_after_ns retains_volumes is_canceled ready_changed_at_ns "
         "address_lease ignores_budget leader_at_ns kill_delay_ns target_node_id is_reported "
-        "is_paced stop_check owner_task_ids instance check_started_at_ns"
+        "is_paced stop_check owner_task_ids instance check_started_at_ns awaited_dependency"
     ),
     "TaskStatus": (
         "counter session_id start_bound_ns has_image_check written_file volumes is_exit_unobserved "

@@ -16,7 +16,9 @@ def is_incomplete(task: Task) -> bool:
 
 
 def describe_wait(task: Task) -> Text:
-    """Return what a member's task waits for in order to start or to serve, or ""."""
+    """Return which other service a task waits for in order to start or to serve, or ""."""
+    if task.awaited_dependency and task.is_wanted and not task.is_terminal:
+        return f"waiting for its dependency {task.awaited_dependency}"
     if is_incomplete(task):
         if names := list_awaited(task):
             return f"waiting for its dependent{'s' if names[1:] else ''} {join_names(names)}"

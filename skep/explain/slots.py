@@ -78,6 +78,13 @@ def _diagnose_tasks(
     if task.start_at_ns is not None and task.start_at_ns > now_ns:
         wait = f"back-off: restarting in {format_duration(task.start_at_ns - now_ns)}"
         return _with_failure_count(wait, history, service, now_ns)
+    if task.awaited_dependency and task.node_id is not None:
+        timeout = format_duration(service.spec.update.healthy_deadline_ns)
+        return (
+            f"{_name_task(task, nodes)} is {instances.describe_wait(task)}, for at most {timeout} "
+            "(x-healthy-deadline)",
+            instances.advise_on(task.awaited_dependency),
+        )
     previous = next((old for old in reversed(history[:-1]) if not old.is_terminal), None)
     is_retained = previous is not None and previous.is_wanted and previous.lost_at_ns is None
     if previous is not None and task.desired_state is DesiredState.READY and not is_retained:

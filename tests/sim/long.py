@@ -116,6 +116,7 @@ SCENARIOS = {
     "reboots": "tests.sim.scenarios.reboots:reboots",
     "affinity": "tests.sim.scenarios.affinity:affinity",
     "affinity-storm": "tests.sim.scenarios.affinity:affinity_storm",
+    "boot-order": "tests.sim.scenarios.power_cuts:boot_order",
     "rebalance": "tests.sim.scenarios.rebalance:rebalance",
     "traffic-storm": "tests.sim.scenarios.traffic_storm:traffic_storm",
     "unavailable-engine": "tests.sim.scenarios.processes:unavailable_engine",

@@ -374,6 +374,11 @@ def test_a_move_survives_the_leader(job: Job) -> None:
     _run(job)
 
 
+@pytest.mark.parametrize("job", _jobs_for("boot-order", 0), ids=_name)
+def test_tasks_start_in_dependency_order_after_a_power_cut(job: Job) -> None:
+    _run(job)
+
+
 @pytest.mark.parametrize("job", _jobs_for("rebalance", 0), ids=_name)
 def test_rebalancing_keeps_all_replicas_running(job: Job) -> None:
     _run(job)

@@ -802,9 +802,10 @@ class TaskMachine:
     def _resume(self, at: EventTime, *, is_prepared: bool) -> None:
         """Resume a task from its last saved status when the engine has no process for it."""
         match self.status.state:
-            case TaskState.RUNNING:
-                self._handle_exit(at, None, "task not found in the engine")
-            case TaskState.STARTING if not is_prepared:
+            case TaskState.RUNNING | TaskState.STARTING if (
+                self.status.state is TaskState.RUNNING or not is_prepared
+            ):
+                self.status = replace(self.status, is_exit_unobserved=True)
                 self._handle_exit(at, None, "task not found in the engine")
             case _ if self.should_stop:
                 pass

@@ -28,6 +28,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.orchestrator.core import downgrades
+from skep.manager.orchestration.orchestrator.core.boot_order import await_dependencies
 from skep.manager.orchestration.orchestrator.core.holds import end_released_holds
 from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
@@ -285,6 +286,8 @@ class Orchestrator(ServiceReconciler):
             plan = reconcile_job(snapshot, self.env.wall())
         else:
             plan = reconcile(snapshot)
+        if snapshot.service.one_off is None:
+            plan = await_dependencies(snapshot, plan)
         return end_released_holds(snapshot, plan) if snapshot.service.holds else plan
 
     def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:

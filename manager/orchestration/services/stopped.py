@@ -2,10 +2,12 @@
 
 A request marks all of its services as queued in one transaction. The orchestrator takes each one
 off the queue when it is that service's turn: a service stops after its dependents, and starts or
-restarts after its dependencies.
+restarts after its dependencies. After a boot, tasks start in the same order.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable, Iterable
 
 from skep.domain.base import replace
 from skep.domain.rows.holds import ServiceHold
@@ -13,7 +15,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
-from skep.domain.spec.order import Condition
+from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.stopping import StopTimeout
 from skep.errors import CallError, Code
 from skep.manager.database.rpc.errors import failed_precondition
@@ -111,6 +113,39 @@ def find_blocker(view: View, service: Service, hold: ServiceHold | None = None) 
     return ""
 
 
+def find_unmet_dependency(view: View, service: Service, is_current: Callable[[Task], bool]) -> str:
+    """Return a required dependency that should be running but does not meet its condition, or "".
+
+    Only the tasks for which `is_current` holds can meet a condition. A dependency that is not meant
+    to run, such as a job or a stopped service, stands for its own dependencies. Owners are left to
+    the nodes, which start a dependent after them.
+    """
+    stack, group = view.get(Stack, service.stack_id or ""), group_of(view, service)
+    owners = () if group is None else group.find_owners(service.name)
+    edges: dict[str, list[Dependency]] = {}
+    for item in () if stack is None else stack.spec.dependencies:
+        if item.is_required and item.on not in owners:
+            edges.setdefault(item.service, []).append(item)
+    pending = edges.pop(service.name, [])
+    while pending:
+        item = pending.pop()
+        other = view.named(Service, item.on)
+        if other is None or other.stack_id != service.stack_id:
+            continue
+        tasks = [task for task in view.tasks_of_service(other.id) if task.is_wanted]
+        if not tasks or other.is_stopped or other.spec.mode.is_job:
+            pending += edges.pop(item.on, [])
+        elif not _meets(filter(is_current, tasks), item.condition):
+            return item.on
+    return ""
+
+
+def _meets(tasks: Iterable[Task], condition: Condition) -> bool:
+    """Return whether one of a service's desired tasks meets a condition."""
+    started = (TaskState.STARTING, TaskState.RUNNING) if condition is Condition.STARTED else ()
+    return any(task.status.is_available or task.status.state in started for task in tasks)
+
+
 def _is_stopping(view: View, service: Service) -> bool:
     tasks = view.tasks_of_service(service.id)
     holds = [hold for hold in service.holds if not (hold.is_released or service.spec.mode.is_job)]
@@ -134,11 +169,9 @@ def _is_starting(view: View, service: Service, condition: Condition) -> bool:
     if service.queued_at_ns is not None or (service.update and service.update.state.is_active):
         return True
     tasks = tuple(view.tasks_of_service(service.id))
-    states = {task.status.state for task in tasks if task.is_wanted}
-    if any(task.is_wanted and task.status.is_available for task in tasks):
-        return False
-    if states & {TaskState.STARTING, TaskState.RUNNING} and condition is Condition.STARTED:
+    wanted = [task for task in tasks if task.is_wanted]
+    if _meets(wanted, condition):
         return False
     # The replacements of stopped tasks may not have been created yet.
     latest = max(tasks, key=lambda task: task.created_at_ns, default=None)
-    return bool(states) or (latest is not None and latest.status.state is TaskState.SHUTDOWN)
+    return bool(wanted) or (latest is not None and latest.status.state is TaskState.SHUTDOWN)

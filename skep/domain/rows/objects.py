@@ -716,6 +716,10 @@ class Task(Object, frozen=True, kw_only=True):
     """Why the managers stopped the task, for display only. Managers of 0.4.0 do not record it."""
     check_started_at_ns: int | None = None
     """When the leader recorded that the task's process was awaiting its first successful check."""
+    awaited_dependency: str | None = None
+    """Set on the successor of an interrupted task, until it starts: the dependency that it is
+    waiting for, or "" if there is none so far. See `depends_on` in a stack file.
+    """
 
     @property
     def stop_check_result(self) -> StopCheckResult | None:

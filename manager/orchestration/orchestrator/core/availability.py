@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from skep.domain.base import SECOND_NS, NodeId
+from skep.domain.base import NodeId
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
@@ -21,10 +21,7 @@ from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
 from skep.manager.orchestration.orchestrator.core.desired_slots import desired_slots
 from skep.manager.orchestration.orchestrator.core.slots import Slot, is_live, is_running, slots_of
-from skep.manager.orchestration.orchestrator.core.snapshot import Snapshot
-
-# Workers send a heartbeat every 2 s, so a node that is silent for longer than this may be lost.
-MISSED_HEARTBEAT_NS = 3 * SECOND_NS
+from skep.manager.orchestration.orchestrator.core.snapshot import MISSED_HEARTBEAT_NS, Snapshot
 
 
 class OutageKind(enum.Enum):

@@ -469,10 +469,13 @@ def _replacement(snapshot: Snapshot, slot: Slot) -> Task | None:
             next_start_at_ns(policy, slot.chain, snapshot.now_ns) if old.is_wanted else None
         )
         return build_successor(snapshot, slot, attempt=old.attempt, start_at_ns=start_at_ns)
-    if not may_restart(policy, slot.chain, snapshot.now_ns):
+    # A power cut is not a failure of the task, whether or not its node was declared lost.
+    is_attempt = not (old.is_wanted and old.status.is_exit_unobserved)
+    limited = policy if is_attempt else replace(policy, max_attempts=0)
+    if not may_restart(limited, slot.chain, snapshot.now_ns):
         return None
     at_ns = next_start_at_ns(policy, slot.chain, snapshot.now_ns)
-    return build_successor(snapshot, slot, attempt=old.attempt + 1, start_at_ns=at_ns)
+    return build_successor(snapshot, slot, attempt=old.attempt + is_attempt, start_at_ns=at_ns)
 
 
 def keep_diverged_tasks(snapshot: Snapshot, plan: Plan) -> Plan:

@@ -53,12 +53,14 @@ from skep.manager.orchestration.services.handovers import awaits_predecessor
 from skep.manager.orchestration.services.oneshots import can_be_done
 from skep.manager.orchestration.services.revisions import spec_of
 from skep.manager.orchestration.services.rollback_order import awaits_restored_dependency
-from skep.manager.orchestration.services.stopped import find_blocker
+from skep.manager.orchestration.services.stopped import find_blocker, find_unmet_dependency
 from skep.manager.orchestration.volumes.copies import why_must_keep
 from skep.manager.orchestration.volumes.writers import list_revision_writers
 
 # Allowance for netproxies that have yet to apply the change and for workers that report late.
 STOP_MARGIN_NS = 30 * SECOND_NS
+# Workers send a heartbeat every 2 s, so a node that is silent for longer than this may be lost.
+MISSED_HEARTBEAT_NS = 3 * SECOND_NS
 
 SilentNs = Callable[[Task], int | None]
 """Returns the time since the leader's last contact with a task's node, or None if the node has not
@@ -125,6 +127,8 @@ class Snapshot:
     """Returns the name of the service that a queued stop, start or restart waits for, or ""."""
     hold_blocker: Callable[[ServiceHold], str] = lambda _: ""
     """Returns the name of the service that a hold or its release waits for, or ""."""
+    unmet_dependency: Callable[[], str] = str
+    """Returns the name of a dependency that is not known to meet its condition, or ""."""
     budget: Callable[[], DisruptionBudget | None] = lambda: None
     """Returns the disruption budget that applies to the service."""
     budget_peers: Callable[[], Sequence[Snapshot]] = tuple
@@ -807,6 +811,9 @@ def read_snapshot(
         is_cluster_paused=is_cluster_paused(view),
         queue_blocker=lambda: find_blocker(view, service),
         hold_blocker=lambda hold: find_blocker(view, service, hold),
+        unmet_dependency=functools.cache(
+            lambda: find_unmet_dependency(view, service, lambda t: _is_current(view, t, silent_ns))
+        ),
         budget=functools.cache(lambda: find_budget(view, service)),
         budget_peers=lambda: [
             read_snapshot(view, peer, now_ns, new_id, silent_ns)
@@ -819,6 +826,16 @@ def read_snapshot(
         read_member=read_member,
         stack_slots=functools.cache(lambda: _read_stack_slots(view, service)),
     )
+
+
+def _is_current(view: View, task: Task, silent_ns: SilentNs) -> bool:
+    """Return whether a task's node vouches for its stored status, which may predate a power cut."""
+    node, silence_ns = view.get(Node, task.node_id or ""), silent_ns(task)
+    if node is None or silence_ns is None or silence_ns >= MISSED_HEARTBEAT_NS:
+        return False
+    spec = spec_of(view, task.service_id, task.revision)
+    is_observed = spec is not None and node.is_working(spec.task.engine)
+    return is_observed and node.is_responsive and task.lost_at_ns is None
 
 
 def _read_stack_slots(view: View, service: Service) -> dict[int, NodeId | None]:

@@ -1,8 +1,8 @@
 """Orders the changes to a stack's services according to `StackSpec.dependencies`.
 
 Dependencies are checked once per service revision, before its first task is created. Tasks that are
-replaced, rescheduled or added later do not wait. An unmet dependency never stops anything: until it
-is met, the service keeps running unchanged.
+replaced, rescheduled or added later do not wait, except after a boot (see `boot_order`). An unmet
+dependency never stops anything: until it is met, the service keeps running unchanged.
 """
 
 from __future__ import annotations

@@ -1,0 +1,22 @@
+"""Ablations of the safeguards for power cuts."""
+
+from __future__ import annotations
+
+from skep.manager.orchestration.orchestrator.core import boot_order, snapshot
+from tests.sim.ablations.ablation import Ablation
+from tests.sim.scenarios.power_cuts import STARTED_EARLY
+
+POWER_CUTS = {
+    "tasks wait for their dependencies after a boot": Ablation(
+        lambda patch: patch.setattr(boot_order, "is_interrupted", lambda *_: False),
+        "boot-order",
+        range(3),
+        (STARTED_EARLY,),
+    ),
+    "a status from before a power cut meets no dependency": Ablation(
+        lambda patch: patch.setattr(snapshot, "_is_current", lambda *_: True),
+        "boot-order",
+        range(3),
+        (STARTED_EARLY,),
+    ),
+}
