@@ -1,23 +1,30 @@
-"""The leader's actor that starts the operations in `Cluster.schedules`."""
+"""The leader's actor that starts the operations in `Cluster.schedules`.
+
+Without a schedule, it also starts rebalancing while a service has `needs_spreading` set.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Hashable
 
 from skep.domain.base import SECOND_NS
-from skep.domain.rows.objects import Cluster
+from skep.domain.rows.objects import Cluster, Service
 from skep.domain.rows.operations import Operation, OperationKind
 from skep.manager.database.reconciler.loop import Reconciler
 from skep.manager.database.store.core.command import Change
+from skep.manager.database.store.core.features import is_upgraded
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.operations.registry import get_routine
+
+# Each attempt reads all tasks of the cluster, and a lost node may stay away for days.
+SPREAD_INTERVAL_NS = 60 * SECOND_NS
 
 
 class OperationScheduler(Reconciler):
     """Starts an operation when its interval has passed, and only if it has something to do."""
 
-    kinds = frozenset((Cluster, Operation))
+    kinds = frozenset((Cluster, Operation, Service))
 
     def all_keys(self) -> tuple[Hashable, ...]:
         """Return the kinds that have a schedule."""
@@ -27,6 +34,11 @@ class OperationScheduler(Reconciler):
         """Return the kinds for which a change may have moved the next start."""
         if isinstance(row := change.row, Operation):
             return (row.kind,) if row.is_finished and row.kind in self.all_keys() else ()
+        if isinstance(row, Service):
+            if row.needs_spreading:
+                # A lost node affects many services at once, and their failover goes first.
+                self.requeue_after(OperationKind.REBALANCE, SPREAD_INTERVAL_NS / SECOND_NS)
+            return ()
         return self.all_keys()
 
     async def reconcile(self, key: Hashable) -> None:
@@ -50,7 +62,13 @@ class OperationScheduler(Reconciler):
 
 
 def _get_interval_ns(view: View, kind: OperationKind) -> int:
-    return max((cluster.get_interval_ns(kind.value) for cluster in view.all(Cluster)), default=0)
+    intervals_ns = (cluster.get_interval_ns(kind.value) for cluster in view.all(Cluster))
+    if interval_ns := max(intervals_ns, default=0):
+        return interval_ns
+    # A leader of 0.4.0 that took over the operation would move the tasks of any service.
+    may_spread = kind is OperationKind.REBALANCE and is_upgraded(view)
+    is_needed = may_spread and any(service.needs_spreading for service in view.all(Service))
+    return SPREAD_INTERVAL_NS if is_needed else 0
 
 
 def _find_next_start(view: View, kind: OperationKind) -> int | None:

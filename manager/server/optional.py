@@ -43,6 +43,10 @@ _RETENTION_FILTERS: RowFilters = {
     Volume: lambda volume: volume.ledger.retained,
     BackupSettings: lambda settings: settings.restored_at_ns,
 }
+_SCHEDULE_FILTERS: RowFilters = {
+    Cluster: lambda cluster: cluster.schedules,
+    Service: lambda service: service.needs_spreading,
+}
 _GROUP_FILTERS: RowFilters = {
     Service: lambda service: owners_of(service.spec),
     Stack: lambda stack: any(map(owners_of, stack.spec.services)),
@@ -73,7 +77,7 @@ def list_optional_children(
         defer("auto-update", partial(_create_auto_updater, connect), {Service: _follows_tag}),
         defer("sleep", _create_sleep_controller, {Service: lambda row: row.spec.can_sleep}),
         defer("operations", create_operations, {Operation: lambda row: not row.is_finished}),
-        defer("schedules", _create_scheduler, {Cluster: lambda cluster: cluster.schedules}),
+        defer("schedules", _create_scheduler, _SCHEDULE_FILTERS),
         defer("backups", _create_backup_scheduler, _BACKUP_FILTERS),
         defer("retention", _create_reaper, _RETENTION_FILTERS),
         defer("git", partial(_create_git_controller, connect), {GitSource: bool}),

@@ -48,7 +48,7 @@ INTERNAL: Mapping[str, str] = {
     "Service": (
         "resolved_digest resolved_at_ns claims started_revision handover "
         "done_revision queued_at_ns holds hold_ended_at_ns restored_memory_bytes scaled_revision "
-        "writers stop_timeout started_at_ns"
+        "writers stop_timeout started_at_ns needs_spreading"
     ),
     "AutoscaleStatus": "is_queue_idle",
     "BusyStops": "latest_tasks",

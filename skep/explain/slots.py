@@ -75,16 +75,8 @@ def _diagnose_tasks(
         return _diagnose_terminated(history, service, now_ns, is_latest=is_latest)
     if not task.is_wanted:
         return f"{_name_task(task, nodes)} is stopping and will be replaced", ""
-    if task.start_at_ns is not None and task.start_at_ns > now_ns:
-        wait = f"back-off: restarting in {format_duration(task.start_at_ns - now_ns)}"
-        return _with_failure_count(wait, history, service, now_ns)
-    if task.awaited_dependency and task.node_id is not None:
-        timeout = format_duration(service.spec.update.healthy_deadline_ns)
-        return (
-            f"{_name_task(task, nodes)} is {instances.describe_wait(task)}, for at most {timeout} "
-            "(x-healthy-deadline)",
-            instances.advise_on(task.awaited_dependency),
-        )
+    if problem := _diagnose_delay(history, service, nodes, now_ns):
+        return problem
     previous = next((old for old in reversed(history[:-1]) if not old.is_terminal), None)
     is_retained = previous is not None and previous.is_wanted and previous.lost_at_ns is None
     if previous is not None and task.desired_state is DesiredState.READY and not is_retained:
@@ -115,6 +107,24 @@ def _diagnose_tasks(
     return _diagnose_running(task, service, nodes, now_ns) or _diagnose_crash_loop(
         history, service, nodes, now_ns
     )
+
+
+def _diagnose_delay(
+    history: Sequence[Task], service: Service, nodes: Mapping[NodeId, Node], now_ns: int
+) -> SlotProblem | None:
+    """Diagnose a task that waits for its restart delay or a dependency. Return None otherwise."""
+    task = history[-1]
+    if task.start_at_ns is not None and task.start_at_ns > now_ns:
+        wait = f"back-off: restarting in {format_duration(task.start_at_ns - now_ns)}"
+        return _with_failure_count(wait, history, service, now_ns)
+    if task.awaited_dependency and task.node_id is not None:
+        timeout = format_duration(service.spec.update.healthy_deadline_ns)
+        return (
+            f"{_name_task(task, nodes)} is {instances.describe_wait(task)}, for at most {timeout} "
+            "(x-healthy-deadline)",
+            instances.advise_on(task.awaited_dependency),
+        )
+    return None
 
 
 def _diagnose_crash_loop(

@@ -117,6 +117,7 @@ SCENARIOS = {
     "affinity": "tests.sim.scenarios.affinity:affinity",
     "affinity-storm": "tests.sim.scenarios.affinity:affinity_storm",
     "boot-order": "tests.sim.scenarios.power_cuts:boot_order",
+    "spreading": "tests.sim.scenarios.power_cuts:spreading",
     "rebalance": "tests.sim.scenarios.rebalance:rebalance",
     "traffic-storm": "tests.sim.scenarios.traffic_storm:traffic_storm",
     "unavailable-engine": "tests.sim.scenarios.processes:unavailable_engine",

@@ -379,6 +379,11 @@ def test_tasks_start_in_dependency_order_after_a_power_cut(job: Job) -> None:
     _run(job)
 
 
+@pytest.mark.parametrize("job", _jobs_for("spreading", 0), ids=_name)
+def test_one_replica_moves_back_after_a_failover(job: Job) -> None:
+    _run(job)
+
+
 @pytest.mark.parametrize("job", _jobs_for("rebalance", 0), ids=_name)
 def test_rebalancing_keeps_all_replicas_running(job: Job) -> None:
     _run(job)

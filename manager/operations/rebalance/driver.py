@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from skep.domain.rows.operations import OperationPlan
 from skep.domain.rows.rebalance import Rebalance, RebalancePlan, TaskMove
 from skep.manager.database.store.core.tables import View
@@ -17,7 +19,7 @@ _SLICE_S = 0.01
 
 async def _plan(view: View, now_ns: int, clock: Clock) -> OperationPlan:
     planner = Planner(view, now_ns)
-    moves = await _collect_moves(planner, clock, PLANNED_LIMIT + 1)
+    moves = await _collect_moves(planner.plan(), clock, PLANNED_LIMIT + 1)
     plan = RebalancePlan(
         moves=tuple(moves[:PLANNED_LIMIT]),
         skipped=tuple(planner.skipped),
@@ -42,13 +44,17 @@ async def find_move(view: View, now_ns: int, clock: Clock, run: Rebalance) -> Ta
     if len(failures) >= runs.FAILURES_LIMIT:
         return None
     planner = Planner(view, now_ns, {(move.service_id, move.destination_id) for move in failures})
-    return next(iter(await _collect_moves(planner, clock, 1)), None)
+    is_limited = run.is_scheduled and not runs.has_schedule(view)
+    plan = planner.plan_after_failover() if is_limited else planner.plan()
+    return next(iter(await _collect_moves(plan, clock, 1)), None)
 
 
-async def _collect_moves(planner: Planner, clock: Clock, limit: int) -> list[TaskMove]:
+async def _collect_moves(
+    plan: Iterator[TaskMove | None], clock: Clock, limit: int
+) -> list[TaskMove]:
     """Return the first `limit` moves of a plan, without blocking the event loop for long."""
     moves, resumed_at = [], clock.now()
-    for move in planner.plan():
+    for move in plan:
         if move is not None:
             moves.append(move)
         if len(moves) == limit:

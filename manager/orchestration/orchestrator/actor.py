@@ -29,6 +29,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.orchestrator.core import downgrades
 from skep.manager.orchestration.orchestrator.core.boot_order import await_dependencies
+from skep.manager.orchestration.orchestrator.core.failover import track_failover
 from skep.manager.orchestration.orchestrator.core.holds import end_released_holds
 from skep.manager.orchestration.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestration.orchestrator.core.oneoffs import reconcile_one_off
@@ -285,7 +286,7 @@ class Orchestrator(ServiceReconciler):
         elif snapshot.spec.mode.is_job and not snapshot.service.is_removing:
             plan = reconcile_job(snapshot, self.env.wall())
         else:
-            plan = reconcile(snapshot)
+            plan = track_failover(snapshot, reconcile(snapshot))
         if snapshot.service.one_off is None:
             plan = await_dependencies(snapshot, plan)
         return end_released_holds(snapshot, plan) if snapshot.service.holds else plan
@@ -418,6 +419,8 @@ def _record_waits(tx: Transaction, service: Service, plan: Plan) -> Service:
         changed = replace(changed, holds=plan.holds, hold_ended_at_ns=tx.now_ns)
     if plan.budget_wait is not None:
         changed = replace(changed, budget_wait=plan.budget_wait)
+    if plan.needs_spreading is not None:
+        changed = replace(changed, needs_spreading=plan.needs_spreading)
     if changed is not service:
         tx.update(changed)
     return changed

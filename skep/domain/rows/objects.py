@@ -329,6 +329,8 @@ class Service(Object, frozen=True, kw_only=True):
     """Overrides the grace period of the tasks that the latest request stops or replaces."""
     started_at_ns: int = 0
     """When it was last started after being stopped, or 0. That may be its first run."""
+    needs_spreading: bool = False
+    """Whether a failover has left all replicas on one node. It is cleared once they run on two."""
 
     @property
     def is_sleeping(self) -> bool:

@@ -31,7 +31,9 @@ class Rebalance(Struct, frozen=True, kw_only=True):
     """The state of an operation that moves one task at a time. At most one is unfinished."""
 
     is_scheduled: bool = False
-    """Whether the leader has started it automatically. It then attempts only one move."""
+    """Whether the leader has started it automatically. It then attempts only one move, or, if
+    automatic rebalancing is off, only the moves for services that have `needs_spreading` set.
+    """
     current: TaskMove | None = None
     moved: int = 0
     """The number of tasks that have been moved."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from skep.manager.orchestration.orchestrator.core import boot_order, snapshot
+from skep.manager.operations.rebalance.core.planner import Planner
+from skep.manager.orchestration.orchestrator.core import boot_order, failover, snapshot
 from tests.sim.ablations.ablation import Ablation
-from tests.sim.scenarios.power_cuts import STARTED_EARLY
+from tests.sim.scenarios.power_cuts import MOVED_TOO_MUCH, SPREAD, STARTED_EARLY
 
 POWER_CUTS = {
     "tasks wait for their dependencies after a boot": Ablation(
@@ -18,5 +19,17 @@ POWER_CUTS = {
         "boot-order",
         range(3),
         (STARTED_EARLY,),
+    ),
+    "a failover onto one node is recorded": Ablation(
+        lambda patch: patch.setattr(failover, "find_sole_node", lambda *_: None),
+        "spreading",
+        range(1),
+        (SPREAD,),
+    ),
+    "only one replica moves after a failover": Ablation(
+        lambda patch: patch.setattr(Planner, "plan_after_failover", Planner.plan),
+        "spreading",
+        range(1),
+        (SPREAD, MOVED_TOO_MUCH),
     ),
 }

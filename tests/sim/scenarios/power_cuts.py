@@ -9,7 +9,9 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
+from skep.domain.base import SECOND_NS
 from skep.domain.messages.session import Assignment
+from skep.domain.rows.nodes import Availability
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
     HealthCheck,
@@ -20,12 +22,16 @@ from skep.domain.spec.service import (
     StackSpec,
     TaskSpec,
 )
+from skep.manager.operations.schedules import SPREAD_INTERVAL_NS
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import World
+from tests.sim.scenarios.reboots import crash_leaders
 from tests.sim.scenarios.returning_nodes import all_converged
-from tests.sim.scenarios.updates import start_cluster
+from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 STARTED_EARLY = "a task has started before its dependency"
+SPREAD = "a replica moves back"
+MOVED_TOO_MUCH = "more than one task was moved after a failover"
 CUTS = 3
 RECOVERED_WITHIN_S = 120.0
 NEEDS = {"shop_web": "shop_api", "shop_api": "shop_db"}
@@ -70,6 +76,33 @@ async def boot_order(world: World) -> None:
                 lambda: len(list_running()) == 5 and all_converged(cluster),
                 within_s=RECOVERED_WITHIN_S,
             )
+
+
+async def spreading(world: World) -> None:
+    """After a failover, one replica must move back while leaders crash, and nothing else may."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, workers=2)
+        client = await start_cluster(cluster)
+        task = TaskSpec(run=RunSpec(command=("serve",)))
+        await client.nodes.update("w2", availability=Availability.PAUSE)
+        await client.services.create(ServiceSpec(name="together", task=task, replicas=2))
+        await wait_for_services(cluster)
+        await client.nodes.update("w2", availability=Availability.ACTIVE)
+        await client.services.create(ServiceSpec(name="web", task=task, replicas=4))
+        await wait_for_services(cluster)
+
+        def count(name: str) -> list[int]:
+            tasks = (worker.host.assignments() for worker in cluster.workers)
+            return [sum(item.spec.name == name for item in items) for items in tasks]
+
+        cut_power(cluster, ["w2"])
+        await world.eventually("a failover", lambda: count("web") == [4, 0], within_s=60.0)
+        crash_leaders(cluster)
+        restore_power(cluster, "w2")
+        await world.eventually(SPREAD, lambda: count("web") == [3, 1], within_s=RECOVERED_WITHIN_S)
+        await asyncio.sleep(2 * SPREAD_INTERVAL_NS / SECOND_NS)
+        if (count("web"), count("together")) != ([3, 1], [2, 0]):
+            world.problem(f"violation: {MOVED_TOO_MUCH}")
 
 
 def cut_power(cluster: SimCluster, machines: Iterable[str]) -> None:

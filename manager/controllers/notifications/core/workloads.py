@@ -22,6 +22,7 @@ from skep.explain.canary import describe_release
 from skep.explain.instances import is_incomplete, list_awaited
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.diagnosis import describe_service
+from skep.manager.controllers.notifications.core.spread import check_spread
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.orchestrator.core.slots import is_running, may_serve, slots_of
 from skep.manager.orchestration.services.shared_networks import find_shared_network
@@ -79,6 +80,7 @@ class Workloads:
                     yield (health := self._check_service(service, owner))
                     if service.failing_routes or self._view.get(Incident, f"route/{service.id}"):
                         yield self._check_routes(service, owner, health.state)
+                    yield from check_spread(self._view, service, self._now_ns)
 
     def observe_release(self, row: Stack | Service) -> Condition | None:
         """Return the condition of a row's latest release, or None if it is not monitored."""

@@ -95,6 +95,15 @@ class Planner:
             if not (has_spread or has_leveled):
                 return
 
+    def plan_after_failover(self) -> Iterator[TaskMove | None]:
+        """Like `plan`, but move only one task of each service that has `needs_spreading` set."""
+        yield from self._read()
+        for replicas in self._services:
+            service = self._view.get(Service, replicas.requirements.task.service_id)
+            if service is not None and service.needs_spreading and len(replicas.by_node) == 1:
+                for source in _sort_sources(replicas):
+                    yield self._move(replicas, source, self._active, must_spread=True)
+
     def _read(self) -> Iterator[None]:
         view = self._view
         busy = eligibility.list_claimed_services(view)

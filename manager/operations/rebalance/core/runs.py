@@ -60,6 +60,11 @@ def start(tx: Transaction, new_id: NewId, is_scheduled: bool) -> Operation:
     return create(tx, operation, new_id).operation
 
 
+def has_schedule(view: View) -> bool:
+    """Return whether automatic rebalancing is on."""
+    return any(row.get_interval_ns(OperationKind.REBALANCE.value) for row in view.all(Cluster))
+
+
 def list_failures(view: View, now_ns: int, run: Rebalance) -> list[TaskMove]:
     """Return the failed moves that a run must not repeat."""
     if not run.is_scheduled:
@@ -129,9 +134,8 @@ def cancel(step: Step[Rebalance], force: bool) -> None:
 
 def _plan_next(step: Step[Rebalance]) -> None:
     step.update(current=None)
-    run, kind = step.state, OperationKind.REBALANCE.value
-    has_schedule = any(cluster.get_interval_ns(kind) for cluster in step.tx.all(Cluster))
-    if run.is_scheduled and (run.moved or run.failed or not has_schedule):
+    run = step.state
+    if run.is_scheduled and (run.moved or run.failed) and has_schedule(step.tx):
         _finish(step)
     else:
         step.claim([claims.on_maintenance()])

@@ -90,6 +90,8 @@ class Plan:
     """The service's new `budget_wait`, if it changes."""
     holds: tuple[ServiceHold, ...] | None = None
     """The service's remaining holds, if any has ended."""
+    needs_spreading: bool | None = None
+    """The service's new `needs_spreading`, if it changes."""
     depends_on_budget: bool = False
     """Whether the plan stops tasks under a budget, and so depends on heartbeats and on other
     services.
@@ -133,6 +135,6 @@ class Plan:
     def is_empty(self) -> bool:
         """Whether there is nothing to write."""
         has_decided = any(decision.created or decision.updated for decision in self.decisions)
-        is_unchanged = self.update is None and self.job is None
+        is_unchanged = self.update is None and self.job is None and self.needs_spreading is None
         is_unchanged = is_unchanged and self.budget_wait is None and self.holds is None
         return not has_decided and is_unchanged and self.one_off is None and not self.is_dequeued
