@@ -46,6 +46,7 @@ FILES = {
             "skep.domain.messages.autolock",
             "skep.domain.messages.calls",
             "skep.domain.messages.checklist",
+            "skep.domain.messages.failover",
             "skep.domain.messages.control",
             "skep.domain.messages.files",
             "skep.domain.messages.git",

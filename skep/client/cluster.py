@@ -310,7 +310,7 @@ class Cluster:
         )
 
     async def status(self) -> ClusterStatus:
-        """Return the status of the managers, and the production checklist.
+        """Return the status of the managers, the production checklist and the failover estimate.
 
         This works without a leader.
 

@@ -8,6 +8,7 @@ from skep.client.router_spec import is_on_one_machine
 from skep.domain.messages.checklist import ChecklistItem, ChecklistTopic
 from skep.domain.rows.nodes import NodeRole
 from skep.domain.rows.users import UserRole
+from skep.explain.failover import FailoverTable, build_failover_table
 from skep.explain.text import format_time
 from skep.ui import notifications, routers
 from skep.ui.calls import Change, Params, Plan, Read, Result
@@ -24,6 +25,7 @@ _TITLES_AND_PAGES = {
     ChecklistTopic.DISK: ("Disk space", "/nodes"),
     ChecklistTopic.CREDENTIALS: ("Credentials", "/users"),
     ChecklistTopic.PORTS: ("Public ports", "/networks"),
+    ChecklistTopic.FAILOVER: ("Failover", "/nodes"),
 }
 
 
@@ -43,6 +45,15 @@ async def read_checklist(cluster: Cluster, params: Params) -> dict[str, object]:
             for item in (await cluster.status()).checklist
         ],
     }
+
+
+async def read_failover(cluster: Cluster, params: Params) -> dict[str, object]:
+    """Return what the loss of each node would stop, or a note on why that is unknown."""
+    status = await cluster.status()
+    if status.failover is not None:
+        return build_failover_table(status.failover)._asdict()
+    reasons = [row.message for row in status.checklist if row.topic is ChecklistTopic.FAILOVER]
+    return FailoverTable([], [], [f"unknown: {reason}" for reason in reasons])._asdict()
 
 
 async def _list_offers(cluster: Cluster, item: ChecklistItem) -> list[Offer]:
@@ -77,5 +88,8 @@ async def show_join_command(cluster: Cluster, params: Params) -> Plan:
     return Plan(effects=tuple(effects), command="skep join-token worker", apply=apply)
 
 
-READS = (Read("setup", "Control/GetNotifications", read_checklist),)
+READS = (
+    Read("setup", "Control/GetNotifications", read_checklist),
+    Read("failover", "Control/GetClusterStatus", read_failover),
+)
 CHANGES = (Change("join-command", "Identity/GetJoinToken", show_join_command, role=UserRole.ADMIN),)

@@ -74,7 +74,7 @@ def is_served(address: str) -> bool:
 
 
 def test_checklist(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
-    admin.sees("6 of 10 passed", "with 1 available node", "skep backup policy")
+    admin.sees("6 of 11 passed", "with 1 available node", "skep backup policy")
     capture(admin, tmp_path / "checklist")
     admin.click("Show join command")
     confirm(admin, "Show join command", "secret token")
@@ -82,6 +82,9 @@ def test_checklist(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> Non
     admin.click("Close")
     admin.click("Dismiss")
     assert "Production checklist" not in admin.text()
+    admin.click("Nodes")
+    admin.sees("If a node is lost", "shop_web", "until it returns", "where DNS points")
+    capture(admin, tmp_path / "failover")
 
 
 # Passing every check takes an external backup destination, so this edits the server's response.
@@ -102,11 +105,11 @@ def test_checklist_disappears_when_done(window: Browser, tmp_path: Path) -> None
         new.skep("notify", "add", "--name", "ops", f"http://{http.address}/")
         with running_ui(new) as address:
             window.open(address)
-            window.sees("7 of 10 passed", "Unknown: no channel has received")
+            window.sees("8 of 11 passed", "Unknown: no channel has received")
             window.click("Test ops")
             confirm(window, "Send test", "test message")
             window.click("Close")
-            window.sees("8 of 10 passed")
+            window.sees("9 of 11 passed")
             window.run(PASS_ALL_CHECKS)
             eventually(lambda: "Production checklist" not in window.text(), 30, "it is hidden")
             window.open("about:blank")

@@ -175,6 +175,7 @@ SCENARIOS = {
     "auto-updates": "tests.sim.scenarios.auto_updates:auto_updates",
     "image-checks": "tests.sim.scenarios.image_checks:image_checks",
     "moved-tags": "tests.sim.scenarios.moved_tags:moved_tags",
+    "failover": "tests.sim.scenarios.failover:failover",
     "image-copies": "tests.sim.scenarios.image_copies:image_copies",
     "mass-partition": "tests.sim.scenarios.mass_loss:mass_partition",
     "mass-failure": "tests.sim.scenarios.mass_loss:mass_failure",

@@ -160,6 +160,11 @@ def test_image_checks_stay_within_their_limits(job: Job) -> None:
     _run(job)
 
 
+@pytest.mark.parametrize("job", _jobs_for("failover", 0, 1, 2, 3), ids=_name)
+def test_node_losses_match_the_failover_estimate(job: Job) -> None:
+    _run(job)
+
+
 @pytest.mark.parametrize("job", _jobs_for("image-copies", 0), ids=_name)
 def test_images_outlast_their_registry(job: Job) -> None:
     _run(job)

@@ -153,13 +153,22 @@ class Managers:
 
     def _build_status(self, raft: ListManagersResponse) -> ClusterStatus:
         # The checks import the code of optional features.
-        from skep.manager.api.control.core.checklist import Evidence, evaluate_checklist
+        from skep.manager.api.control.core.checklist import (
+            Evidence,
+            add_failover,
+            evaluate_checklist,
+        )
 
         view = self._store.tables
         is_admin = limited_user(view, current_caller.get()) is None
         evidence = Evidence(view, raft, self._env.wall(), self._leader.is_leader, is_admin)
-        checklist = evaluate_checklist(evidence)
-        return ClusterStatus(raft=raft, checklist=checklist, is_local=self._is_local)
+        evidence = add_failover(evidence)
+        return ClusterStatus(
+            raft=raft,
+            checklist=evaluate_checklist(evidence),
+            is_local=self._is_local,
+            failover=evidence.failover,
+        )
 
     async def _list(self) -> ListManagersResponse:
         raft, members = self._raft, self._raft.members

@@ -125,7 +125,8 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
     raft = status.raft
     if options.format in ("json", "yaml") and not options.quiet:
         managers = listing(raft.managers, manager_status.STATUS_FIELDS).as_json
-        output.write({"managers": managers, "checklist": status.checklist}, shape=options.format)
+        document = {"managers": managers, "checklist": status.checklist}
+        output.write(document | {"failover": status.failover}, shape=options.format)
         return
     if options.format != "table" or options.quiet:
         show(raft.managers, manager_status.STATUS_FIELDS, options)
@@ -136,6 +137,8 @@ async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
     if any(view.node_id == raft.leader_id for view in raft.managers):
         await _print_cluster_state(cluster)
     print(f"\n{manager_status.format_checklist(status)}")
+    if status.failover is not None and not status.is_local:
+        print(f"\n{manager_status.format_failover(status.failover)}")
 
 
 async def _print_cluster_state(cluster: Cluster) -> None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from skep.cli.terminal import output
 from skep.domain.logs import LogRetention
 from skep.domain.messages.checklist import ChecklistResult, ChecklistTopic, ClusterStatus
+from skep.domain.messages.failover import FailoverEstimate
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
 from skep.domain.rows.objects import PortAccess
+from skep.explain.failover import build_failover_table
 from skep.explain.text import (
     ago,
     data_size,
@@ -154,6 +157,14 @@ def format_checklist(status: ClusterStatus) -> str:
             where = f" on {item.node}" if item.node else ""
             lines.append(f"{' ' * len(prefix)}run{where}: {item.command}")
     return "\n".join(lines)
+
+
+def format_failover(estimate: FailoverEstimate) -> str:
+    """Format what the loss of each node would stop, followed by the remedies."""
+    rows, remedies, notes = build_failover_table(estimate)
+    table = output.table(("IF LOST", "STOPS", "DOWNTIME", "CAUSE"), rows)
+    lines = [table, "", "remedies:", *(f"  {line}" for line in remedies)] if rows else []
+    return "\n".join((*lines, *notes))
 
 
 def voters(managers: Iterable[ManagerView]) -> int:

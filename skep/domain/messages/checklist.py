@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Struct
+from skep.domain.messages.failover import FailoverEstimate
 from skep.domain.messages.managers import ListManagersResponse
 
 
@@ -21,6 +22,7 @@ class ChecklistTopic(enum.Enum):
     CREDENTIALS = "credentials"
     PORTS = "ports"
     LISTENERS = "listeners"
+    FAILOVER = "failover"
 
 
 class ChecklistResult(enum.Enum):
@@ -41,7 +43,7 @@ class ChecklistItem(Struct, frozen=True, kw_only=True):
     """The evidence if the check has passed, or else the most serious problem."""
     command: str
     """The command that fixes or locates the problem, with placeholders in uppercase. Empty if the
-    check has passed, or could not be run.
+    check has passed, could not be run, or has no single command.
     """
     node: str = ""
     """The name of the node on which the command must run, or "" if it can run anywhere."""
@@ -60,3 +62,5 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     """One item for each topic."""
     is_local: bool = False
     """Whether this is a local cluster, which is not meant for production."""
+    failover: FailoverEstimate | None = None
+    """What the loss of each node would stop. Only admins get it, and only from a leader."""

@@ -11,6 +11,8 @@ POOL_ID = "storage"
 REPLACE_AFTER_NS = 15 * 60 * SECOND_NS
 # Two replicas plus an arbiter that stores only metadata, which prevents split-brain.
 COPIES = 3
+# How long file operations wait for an unresponsive storage node. GlusterFS defaults to 42 s.
+PING_TIMEOUT_S = 5
 
 REPORT_ATTRIBUTE = "storage.pool"
 """A storage node's `StorageReport` about its replica, as text."""

@@ -7,6 +7,7 @@ import { age, byName, el, fill, size } from "./dom.js";
 import { gitMark } from "./git.js";
 import { summarizeTasks, nodeStatus } from "./nodes.js";
 import { dataTable, linkTo, linksTo, offerBar } from "./page.js";
+import { failoverEstimate } from "./setup.js";
 
 /** Returns all stacks, including those that are waiting for their first deploy from Git. */
 function listStacks(live) {
@@ -21,6 +22,7 @@ const LISTS = {
     title: "Nodes",
     kind: "node",
     parts: ["task"],
+    footer: failoverEstimate,
     heads: ["Node", "State", "Tasks", "Address", "Labels"],
     row: (live, node) => [
       linkTo("node", node.name),
@@ -67,11 +69,12 @@ const LISTS = {
 
 /** Returns the view for a list of live objects. */
 export function list(what) {
-  const { title, kind, parts = [], items = (live) => [...live.all(kind).values()], heads, extraHeads, row } = LISTS[what];
+  const { title, kind, parts = [], items = (live) => [...live.all(kind).values()], heads, extraHeads, row, footer } = LISTS[what];
   return (main, live) => {
     const body = el("section");
     const offers = offerBar("offers", { page: what });
-    fill(main, el("h1", {}, title), offers.element, body);
+    const below = footer?.(live);
+    fill(main, el("h1", {}, title), offers.element, body, below?.element ?? null);
     let timer = 0;
     const show = () => {
       timer = 0;
@@ -85,6 +88,7 @@ export function list(what) {
     update.close = () => {
       clearTimeout(timer);
       offers.close();
+      below?.close();
     };
     return update;
   };

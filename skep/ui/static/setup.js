@@ -1,9 +1,11 @@
-// The overview's production checklist. A dismissal is stored in the browser.
+// The overview's production checklist, whose dismissal is stored in the browser, and the failover estimate.
 
 import { el, focusHeading } from "./dom.js";
 import { buttons } from "./forms.js";
-import { poll } from "./page.js";
+import { dataTable, linkTo, poll } from "./page.js";
 
+// Each estimate takes the leader's time.
+const FAILOVER_INTERVAL_MS = 15_000;
 const RESULTS = { passed: "Passed", failed: "Failed", unknown: "Unknown" };
 
 function renderStep({ title, result, message, command, page, offers }) {
@@ -38,4 +40,18 @@ export function setupChecklist(live) {
     ];
   });
   return { element, close: loader.close };
+}
+
+/** Returns {element, close} for what the loss of each node would stop. It is hidden unless the user is an admin. */
+export function failoverEstimate(live) {
+  const element = el("section", { class: "failover", "aria-label": "Failover", hidden: live.me.role !== "admin" });
+  if (element.hidden) return { element, close() {} };
+  const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+  const render = ({ rows, remedies, notes }) => [
+    el("h2", {}, "If a node is lost"),
+    rows.length ? dataTable(["Node", "Stops", "Downtime", "Cause"], rows.map(([node, ...cells]) => [linkTo("node", node), ...cells])) : null,
+    remedies.length ? el("ul", { "aria-label": "Remedies" }, remedies.map((text) => el("li", {}, sentence(text)))) : null,
+    notes.map((text) => el("p", { class: "summary" }, sentence(text))),
+  ];
+  return { element, close: poll(element, "failover", {}, render, FAILOVER_INTERVAL_MS).close };
 }

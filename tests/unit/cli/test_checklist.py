@@ -75,13 +75,14 @@ def test_page_has_the_same_items_commands_and_limits() -> None:
     assert [command for command in commands if f"`{command}" not in page] == []
     assert f"last {checklist.MAX_BACKUP_AGE_DAYS} days" in page
     assert f"every {checklist.MAX_VERIFICATION_AGE_DAYS} days" in page
+    assert f"over {checklist.MAX_DOWNTIME_S} seconds" in page
     assert f"within {expiry.EXPIRY_WARNING_NS // DAY_NS} days" in page
 
 
 def test_local_cluster_gets_one_line_unless_a_disk_is_full(shell: Shell) -> None:
     assert (shell.skep("cluster status"), shell.err) == (0, "")
     assert shell.out.splitlines()[-1].startswith(
-        "production checklist: 7 of 10 checks passed (local"
+        "production checklist: 8 of 11 checks passed (local"
     )
     describe_node(shell, "w1", disk_warning="/data is 95% full")
     assert shell.skep("cluster status") == 0
@@ -94,7 +95,7 @@ def test_other_clusters_get_every_item_with_its_command(shell: Shell) -> None:
     )
     assert (shell.skep("cluster status"), shell.err) == (0, "")
     assert (
-        "production checklist: 7 of 10 checks passed\n"
+        "production checklist: 8 of 11 checks passed\n"
         "  managers        failed    with 1 voting manager, one failure stops all changes\n"
         "                            run: skep join-token manager\n"
         "  nodes           passed    3 nodes accept tasks\n"
@@ -167,7 +168,7 @@ def test_leader_that_has_just_lost_its_quorum_passes_nothing(shell: Shell) -> No
 
     def list_passed(raft: ListManagersResponse) -> list[ChecklistTopic]:
         evidence = checklist.Evidence(cluster.tables, raft, cluster.wall_ns(), True, True)
-        items = checklist.evaluate_checklist(evidence)
+        items = checklist.evaluate_checklist(checklist.add_failover(evidence))
         return [item.topic for item in items if item.result is ChecklistResult.PASSED]
 
     assert ChecklistTopic.NODES in list_passed(raft)

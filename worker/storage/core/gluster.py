@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from skep.domain.address import is_plain_ip
-from skep.domain.rows.pool import COPIES, StorageDirective
+from skep.domain.rows.pool import COPIES, PING_TIMEOUT_S, StorageDirective
 
 if TYPE_CHECKING:
     from xml.etree.ElementTree import Element
@@ -27,8 +27,7 @@ ACCUSATION = "trusted.afr.skep-client-{}"
 _OPTIONS = {
     "client.ssl": "on",
     "server.ssl": "on",
-    # How long to wait for an unresponsive node. The default is 42 s.
-    "network.ping-timeout": "5",
+    "network.ping-timeout": str(PING_TIMEOUT_S),
     # How long to wait for an unresponsive node's locks, on each file that it was writing. The
     # default is 42 s.
     "server.tcp-user-timeout": "6",

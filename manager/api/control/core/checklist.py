@@ -13,6 +13,7 @@ from skep.domain import ingress
 from skep.domain.address import is_public, parse_address
 from skep.domain.base import SECOND_NS, lookup
 from skep.domain.messages.checklist import ChecklistItem, ChecklistResult, ChecklistTopic
+from skep.domain.messages.failover import FailoverEstimate, OutageRecovery
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
 from skep.domain.port_access import NONE
 from skep.domain.ports import format_ranges
@@ -29,9 +30,11 @@ from skep.domain.rows.users import UserRole
 from skep.domain.spec.backups import DEFAULT_SCHEDULE, NODES_DESTINATION
 from skep.domain.spec.routing import routing_of
 from skep.explain.encryption import advise_replacement
+from skep.explain.failover import describe_cause, describe_downtime
 from skep.explain.node_removal import advise_removal
 from skep.explain.public_ports import describe_public_ports, format_numbers
 from skep.explain.text import format_utc, join_names, pluralize, printable
+from skep.manager.api.control.core.failover import estimate_failover
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.database.store.core.authors import find_user
 from skep.manager.database.store.core.tables import View
@@ -48,6 +51,8 @@ MIN_MANAGERS = 3
 MAX_BACKUP_AGE_DAYS = 8
 # Restore tests are started manually, so one per quarter is what a small team can keep up.
 MAX_VERIFICATION_AGE_DAYS = 90
+# Allows for fencing with a short `stop-after`, but not with the default.
+MAX_DOWNTIME_S = 60
 
 
 class Evidence(NamedTuple):
@@ -58,6 +63,8 @@ class Evidence(NamedTuple):
     now_ns: int
     is_leader: bool
     is_admin: bool
+    failover: FailoverEstimate | None = None
+    """Set by `add_failover`."""
 
     @property
     def is_current(self) -> bool:
@@ -91,6 +98,13 @@ def _unknown(message: str, command: str = "") -> _Finding:
 
 _NO_LEADER = _unknown("no leader with a quorum is reachable")
 _ADMINS_ONLY = _unknown("only admins can check this")
+
+
+def add_failover(evidence: Evidence) -> Evidence:
+    """Add the failover estimate, if the caller may read it and the view is up to date."""
+    if not (evidence.is_current and evidence.is_admin):
+        return evidence
+    return evidence._replace(failover=estimate_failover(evidence.view, evidence.raft))
 
 
 def evaluate_checklist(evidence: Evidence) -> tuple[ChecklistItem, ...]:
@@ -405,6 +419,26 @@ def _suggest_access(cluster: Cluster, ports: list[PublicPort]) -> str:
     return ",".join(filter(None, (*sources, numbers))) or NONE
 
 
+def _check_failover(evidence: Evidence) -> Iterator[_Finding]:
+    estimate = evidence.failover
+    assert estimate is not None
+    worst = next(iter(estimate.outages), None)
+    for row in estimate.outages:
+        if row.recovery is OutageRecovery.MANUAL or row.downtime_ns > MAX_DOWNTIME_S * SECOND_NS:
+            verb = "" if row.recovery is OutageRecovery.MANUAL else "for "
+            effect = f"{join_names(row.services)} {verb}{describe_downtime(row)}"
+            yield _failed(f"losing {row.node} stops {effect} ({describe_cause(row)})", "")
+    if worst is not None and worst.recovery is OutageRecovery.UNKNOWN:
+        effect = f"{join_names(worst.services)} for an unknown time"
+        yield _unknown(f"losing {worst.node} may stop {effect} ({describe_cause(worst)})")
+    if estimate.unknown_nodes:
+        count = pluralize(len(estimate.unknown_nodes), "node")
+        yield _unknown(f"the estimate has reached its work limit, with {count} left")
+    if worst is not None:
+        yield _passed(f"after losing any node, recovery starts within {describe_downtime(worst)}")
+    yield _passed("losing any one node stops no running service")
+
+
 _CHECKS: dict[ChecklistTopic, Callable[[Evidence], Iterator[_Finding]]] = {
     ChecklistTopic.MANAGERS: _check_managers,
     ChecklistTopic.NODES: _check_nodes,
@@ -416,6 +450,7 @@ _CHECKS: dict[ChecklistTopic, Callable[[Evidence], Iterator[_Finding]]] = {
     ChecklistTopic.DISK: _check_disks,
     ChecklistTopic.CREDENTIALS: _check_credentials,
     ChecklistTopic.PORTS: _check_ports,
+    ChecklistTopic.FAILOVER: _check_failover,
 }
 _WITHOUT_LEADER = ChecklistTopic.MANAGERS, ChecklistTopic.DISK
 # These checks use only what ListManagers and ListNodes return to every user.

@@ -69,7 +69,7 @@ class PassBudget:
         base = self._reader.without_storage(task)
         if base is None:
             return None
-        steps = _count_steps(base)
+        steps = count_steps(base)
         rules = self._reader.find_rules(task.service_id)
         steps += rules is not None
         if not steps:
@@ -108,14 +108,14 @@ class PassBudget:
         account.by_service[task.service_id] += steps
 
 
-def _count_steps(requirements: TaskRequirements) -> int:
+def count_steps(requirements: TaskRequirements) -> int:
     """Return the cost, in steps, of checking one node for a task."""
     placement = requirements.spec.placement
     lists = placement.constraints, placement.preferences, placement.platforms
     own = sum(map(len, (*lists, requirements.host_ports, requirements.spec.run.mounts)))
     if (needs := requirements.devices) is not None:
         own += _DEVICE_STEPS * len(needs.requests) + len(needs.implied)
-    return own + sum(map(_count_steps, requirements.members)) if requirements.members else own
+    return own + sum(map(count_steps, requirements.members)) if requirements.members else own
 
 
 def _count_group_steps(requirements: TaskRequirements | None) -> int:
