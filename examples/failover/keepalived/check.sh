@@ -1,3 +1,4 @@
+#!/bin/sh
 # Usage: check.sh INTERFACE ADDRESS. Succeeds if this node is ready.
 curl -fs --noproxy '*' --max-time 1 -o /dev/null http://127.0.0.1:7412/ready || exit 1
 

@@ -3,6 +3,7 @@ set -eu
 interface=$(ip route show match "$FLOATING_IP" scope link | sed -n '1s/.* dev \([^ ]*\).*/\1/p')
 : "${interface:?no subnet of this node contains $FLOATING_IP}"
 
+# keepalived disables a script whose path has a symbolic link, such as /bin/sh, and keeps running.
 # Readiness only raises the priority, so that the last surviving node still takes the address.
 cat >/run/keepalived.conf <<END
 global_defs {
@@ -10,7 +11,7 @@ global_defs {
     enable_script_security
 }
 vrrp_script ready {
-    script "/bin/sh /check.sh $interface $FLOATING_IP"
+    script "/check.sh $interface $FLOATING_IP"
     interval 1
     timeout 3
     fall 2
