@@ -45,6 +45,7 @@ from skep.manager.api.dockerapi.adapters.registry import attempt_login
 from skep.manager.api.dockerapi.adapters.tls import ServerCertificate
 from skep.manager.api.webui.adapters.listener import CustomCertificates, WebUiListener
 from skep.manager.cluster.certificates.adapters.authority import AcmeAuthority
+from skep.manager.cluster.certificates.adapters.lego import find_lego
 from skep.manager.cluster.leader.bootstrap import ManagerConfig
 from skep.manager.cluster.timeseries.adapters.threaded import ThreadedDatabase
 from skep.manager.database.raft.core.guard import LogBroken
@@ -224,6 +225,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     )
     node.leader.node_links = partial(TcpTransport, LINK_FRAME_BYTES, credentials, Role.WORKER)
     node.components.authority = AcmeAuthority()
+    node.leader.has_lego = lambda: find_lego() is not None
     node.components.manages_storage = True
     watch_ca(node.store, config.cluster_id, credentials)
     env.spawn("identity", credentials.watch(env))

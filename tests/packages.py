@@ -22,6 +22,7 @@ COMMON = (
     "sshd",  # Contexts that reach their managers over SSH.
     "strace",  # Verifies that managers sync before they respond.
     *("pebble", "glusterd", "restic", "rsync"),  # Certificates, shared volumes, backups and moves.
+    *("lego", "knotd"),  # Wildcard certificates.
     *("wrk", "iperf3", "nginx", "wg"),  # Benchmarks.
     _KEYRING,  # Verifies the packages of other Debian releases.
 )
@@ -59,6 +60,7 @@ _PACKAGES = {
     "img2webp": "webp",
     "ip": "iproute2",
     "javac": "default-jdk-headless",
+    "knotd": "knot",
     "mkfs.ext4": "e2fsprogs",
     "musl-gcc": "musl-tools",
     "nft": "nftables",

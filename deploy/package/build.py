@@ -63,7 +63,7 @@ Section: admin
 Priority: optional
 Depends: python3 (>= {oldest}), python3 (<< {after}), libnftables1, libseccomp2, passwd
 Recommends: restic (>= 0.14), rsync, openssh-client
-Suggests: docker.io | podman, wireguard-go
+Suggests: docker.io | podman, lego, wireguard-go
 Description: container orchestrator inspired by Docker Swarm
  Skep runs services across machines and keeps them running. This package
  contains the command-line client, the manager, the agent and netproxy.

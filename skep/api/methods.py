@@ -53,6 +53,7 @@ from skep.domain.messages import (
 )
 from skep.domain.rows import (
     datapaths,
+    domains,
     image_checks,
     moves,
     nodes,
@@ -148,6 +149,8 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "RetryCertificates": Method(
             files.RetryCertificatesRequest, files.RetryCertificatesResponse
         ),
+        "AddDomain": Method(domains.AddDomainRequest, domains.AddDomainResponse),
+        "RemoveDomain": Method(control.RemoveRequest, control.RemoveResponse),
         "SetRegistry": Method(files.SetRegistryRequest, files.RegistryView),
         "ListRegistries": Method(files.ListRegistriesRequest, files.ListRegistriesResponse),
         "RemoveRegistry": Method(control.RemoveRequest, control.RemoveResponse),

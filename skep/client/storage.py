@@ -10,6 +10,7 @@ import re
 from collections.abc import (
     AsyncIterator,
     Iterator,
+    Mapping,
     Sequence,
 )
 
@@ -20,7 +21,7 @@ from skep.client.errors import (
     from_call,
 )
 from skep.domain import bundles
-from skep.domain.base import replace
+from skep.domain.base import pairs, replace
 from skep.domain.messages.control import RemoveResponse, ResolveImage
 from skep.domain.messages.files import (
     ConfigView,
@@ -40,6 +41,7 @@ from skep.domain.messages.files import (
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.project import part_name
+from skep.domain.rows.domains import AddDomainRequest, AddDomainResponse
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, SecretSpec
 from skep.errors import CallError, Code, relabel_field
@@ -210,6 +212,59 @@ class Secrets(ResourceClient):
             FailedPrecondition: A service uses the secret.
         """
         return await self._remove("RemoveSecret", ref)
+
+    async def add_domain(
+        self,
+        domain: str,
+        *,
+        provider: str,
+        credentials: Mapping[str, str],
+        resolvers: Sequence[str] = (),
+    ) -> str:
+        """Order and renew a certificate for a domain and its wildcard, through DNS-01 challenges.
+
+        This does not wait for the order. For an existing domain, it replaces the settings, and the
+        current certificate stays in use until the order succeeds.
+
+        Args:
+            domain: The domain, such as "example.org".
+            provider: lego's code for the DNS provider.
+            credentials: The provider's environment variables. Only managers can read them.
+            resolvers: DNS servers (IP or IP:PORT) that resolve the public zone. Defaults to the
+                leader's resolvers.
+
+        Returns:
+            The name of the certificate's secret. Its labels report the result of the order.
+
+        Raises:
+            InvalidArgument: The domain, the provider, a variable or a resolver is invalid.
+            FailedPrecondition: No CA is configured, no router is running, or a manager is missing
+                lego or has not been upgraded.
+            PermissionDenied: The caller is not an admin.
+        """
+        request = AddDomainRequest(
+            request_id=self._caller.ids.new_id(),
+            name=domain,
+            provider=provider,
+            credentials=pairs(credentials),
+            resolvers=tuple(resolvers),
+        )
+        return (await self._caller.call("AddDomain", request, AddDomainResponse)).secret
+
+    async def remove_domain(self, domain: str) -> RemoveResponse:
+        """Remove a domain and its credentials. Its certificate is served until it expires.
+
+        Args:
+            domain: The domain, such as "example.org".
+
+        Returns:
+            The name of the removed domain.
+
+        Raises:
+            NotFound: The domain does not exist.
+            PermissionDenied: The caller is not an admin.
+        """
+        return await self._remove("RemoveDomain", domain)
 
     async def retry_certificates(self) -> tuple[str, ...]:
         """Retry the ingress router's failed certificate orders, without waiting for the result.

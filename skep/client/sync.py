@@ -401,6 +401,8 @@ class Secrets(Blocking[files.Secrets]):
     list = blocking(files.Secrets.list)
     create = blocking(files.Secrets.create)
     remove = blocking(files.Secrets.remove)
+    add_domain = blocking(files.Secrets.add_domain)
+    remove_domain = blocking(files.Secrets.remove_domain)
     retry_certificates = blocking(files.Secrets.retry_certificates)
 
 

@@ -33,6 +33,8 @@ EXPIRES_NS = "skep.ingress.expires-ns"
 NEXT_NS = "skep.ingress.next-ns"
 PROBLEM = "skep.ingress.problem"
 FAILURES = "skep.ingress.failures"
+# The DNS provider of a domain's certificate. It is only displayed; see `IngressDomain`.
+DNS_PROVIDER = "skep.ingress.dns-provider"
 # The value of `NEXT_NS` from a requested retry until its result.
 RETRY_NOW = "0"
 # Marks a secret that holds the response to the ACME challenge with this token.
@@ -112,6 +114,17 @@ def ports_of(spec: ServiceSpec) -> tuple[int, ...]:
     """Return the router's HTTP and HTTPS ports, or () if its labels are invalid."""
     values = [lookup(spec.labels, name) or "" for name in (HTTP_PORT, HTTPS_PORT)]
     return tuple(map(int, values)) if all(map(str.isdecimal, values)) else ()
+
+
+def domain_subject(domain: str) -> str:
+    """Return the `HOST` label of the certificate for a domain and its wildcard."""
+    return f"{domain},*.{domain}"
+
+
+def list_subjects(host: str) -> tuple[str, ...]:
+    """Return the `HOST` labels of the certificates that cover a host, most specific first."""
+    parent = host.partition(".")[2]
+    return host, f"*.{parent}", domain_subject(host), domain_subject(parent)
 
 
 def challenge_of(secret: Secret) -> str | None:

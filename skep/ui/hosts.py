@@ -46,7 +46,7 @@ async def read_hosts(cluster: Cluster, params: Params) -> dict[str, object]:
     editable = [] if is_viewer else await _list_editable(cluster, services)
     by_name = {service.name: service for service in editable}
     offers = [_offer_add(editable, bool(authority))] if editable else []
-    if authority and any(row.host in orders for row in listing.rows):
+    if authority and any(row.subject in orders for row in listing.rows):
         offers.append(Offer("Retry certificates", "retry-certificates"))
     if router is not None:
         offers.append(await routers.offer_settings(cluster, router.service))
@@ -57,7 +57,7 @@ async def read_hosts(cluster: Cluster, params: Params) -> dict[str, object]:
             "services": row.services,
             "is_https": row.is_https,
             "certificate": describe_certificate(row) if row.is_https else "",
-            "status": _describe_status(row, router, orders.get(row.host, {}), now_s),
+            "status": _describe_status(row, router, orders.get(row.subject, {}), now_s),
             "offers": _offer_removals(row, [by_name[n] for n in row.services if n in by_name]),
         }
         for row in listing.rows

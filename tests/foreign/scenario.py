@@ -334,6 +334,8 @@ def backups_and_notifications() -> list[dict[str, Any]]:
         read("GetNotifications", {}, {"channels": [{"id": "webhook"}]}),
         call("TestChannel", nothing, fails="NOT_FOUND"),
         write("RemoveChannel", {"ref": "webhook"}),
+        write("AddDomain", {"name": "example.org", "provider": "exec"}, fails="INVALID_ARGUMENT"),
+        write("RemoveDomain", nothing, fails="NOT_FOUND"),
         write("RetryCertificates", {}, fails="FAILED_PRECONDITION"),
     ]
 

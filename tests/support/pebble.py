@@ -85,8 +85,13 @@ def pebble(
     http_port: int = 80,
     lifetime_s: int = 90 * 86400,
     host: str = HOST,
+    *,
+    resolver: str = "",
 ) -> Iterator[Pebble]:
-    """Run a CA at `host` that validates the challenges for every name at `address`."""
+    """Run a CA at `host` that validates the challenges for every name at `address`.
+
+    With `resolver` (IP:PORT), it looks up names there instead.
+    """
     chain, private = write_identity(directory, host, "pebble")
     api, management, dns, control = find_free_ports(host, 4)
     config = {
@@ -101,6 +106,8 @@ def pebble(
     path = directory / "pebble.json"
     path.write_text(json.dumps({"pebble": config}))
     environ = {**os.environ, "PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0"}
+    if resolver:
+        environ["PEBBLE_AUTHZREUSE"] = "100"  # Like Let's Encrypt.
     dns_flags = ("-defaultIPv4", address, "-defaultIPv6", "", "-dns01", f"{host}:{dns}")
     disable_flags = ("-http01", "", "-https01", "", "-tlsalpn01", "")
     with open(directory / "pebble.log", "ab") as log:
@@ -111,7 +118,7 @@ def pebble(
             eventually(lambda: _is_open(host, port), STARTED_S, f"{command[0]} is listening")
 
         start_ca = partial(
-            start, api, "pebble", "-config", str(path), "-dnsserver", f"{host}:{dns}"
+            start, api, "pebble", "-config", str(path), "-dnsserver", resolver or f"{host}:{dns}"
         )
 
         @contextmanager

@@ -119,9 +119,11 @@ def _load_git() -> Sequence[Handler]:
 
 
 def _load_certificates() -> Sequence[Handler]:
+    from skep.manager.cluster.certificate_api import add_domain
+    from skep.manager.cluster.certificates.core.domains import remove_domain
     from skep.manager.cluster.certificates.core.plan import retry_certificates
 
-    return (retry_certificates,)
+    return add_domain, remove_domain, retry_certificates
 
 
 def _declare(
@@ -158,7 +160,7 @@ FEATURES: Mapping[str, FeatureMethod] = {
     ),
     **_declare(_load_image_checks, calls="CheckImages"),
     **_declare(_load_git, writes="UnfollowStack", calls="FollowStack GetRecipient RequestPolls"),
-    **_declare(_load_certificates, writes="RetryCertificates"),
+    **_declare(_load_certificates, writes="RetryCertificates RemoveDomain", calls="AddDomain"),
     **_declare(_load_recovery, writes="ContinueRecovery ResumeCluster"),
     **_declare(
         _load_notifications,

@@ -1,7 +1,8 @@
 """Orders and renews certificates for the ingress router. Runs on the leader.
 
 An order takes a few seconds: the CA issues a challenge, every router starts serving the response,
-and the CA fetches it from one of them. A new leader restarts unfinished orders.
+and the CA fetches it from one of them. An order for a domain takes minutes, because its challenges
+are DNS records. A new leader restarts unfinished orders.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from skep.domain import ingress
 from skep.domain.address import Address
 from skep.domain.base import SECOND_NS, SecretId
 from skep.domain.rows.authority import split_pem
+from skep.domain.rows.domains import IngressDomain
 from skep.domain.rows.objects import Secret, Service, Task
 from skep.errors import Retryable
 from skep.manager.cluster.certificates.core import plan
@@ -31,7 +33,8 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Maximum concurrent orders. CAs rate-limit requests, and clusters rarely add many hosts at once.
+# Maximum concurrent orders for hosts, and separately for domains, which are slow. CAs rate-limit
+# requests, and clusters rarely add many hosts at once.
 ORDERS_LIMIT = 4
 # Routers pick up a new challenge in about a second. A router that is unreachable from this node
 # delays an order by at most this long.
@@ -73,6 +76,11 @@ class CertificateAuthority(Protocol):
     ) -> Certificate:
         """Request validation of the challenge and return the issued certificate."""
 
+    async def order_domain(
+        self, settings: Settings, account: bytes, domain: IngressDomain
+    ) -> Certificate:
+        """Obtain a certificate for a domain and its wildcard. Canceling the call ends the order."""
+
     async def check(self, settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
         """Return an existing certificate with its validity period and suggested renewal time."""
 
@@ -88,7 +96,7 @@ class CertificateAuthority(Protocol):
 class CertificateReconciler(Reconciler):
     """Reconciler that orders and renews certificates. A single key covers all hosts."""
 
-    kinds = frozenset((Service, Secret, Task))
+    kinds = frozenset((Service, Secret, Task, IngressDomain))
 
     def __init__(
         self,
@@ -101,11 +109,13 @@ class CertificateReconciler(Reconciler):
         super().__init__(env, mailbox, store, term)
         self._authority = authority
         self._orders: dict[str, asyncio.Task[None]] = {}
+        # The settings with which the orders for domains were started.
+        self._domains: dict[str, IngressDomain] = {}
         self._rate_limiter = plan.OrderRateLimiter()
         self._account_lock = asyncio.Lock()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Return the key if a service, a secret or a router task has changed.
+        """Return the key if a service, a domain, a secret or a router task has changed.
 
         Services define the hosts, secrets have their schedules, and orders need a running router.
         """
@@ -130,15 +140,19 @@ class CertificateReconciler(Reconciler):
     async def reconcile(self, key: Hashable) -> None:
         """Start the orders and renewal checks that are due."""
         tables, now_ns = self.store.tables, self.env.wall()
+        for host, domain in self._domains.items():
+            if tables.get(IngressDomain, domain.id) != domain:
+                self._orders[host].cancel()
         settings = plan.settings_of(tables)
         if settings is None:
             return
         await self.update_if_due(partial(plan.remove_obsolete, now_ns=now_ns))
-        current_plan = plan.plan(tables, settings, now_ns)
+        current_plan, domains = plan.plan(tables, settings, now_ns), plan.domains_by_subject(tables)
         if current_plan.next_at_ns is not None:
             self.requeue_after(key, (current_plan.next_at_ns - now_ns) / SECOND_NS)
         for host, secret in current_plan.due.items():
-            if host in self._orders or len(self._orders) >= ORDERS_LIMIT:
+            similar = sum((other in domains) == (host in domains) for other in self._orders)
+            if host in self._orders or similar >= ORDERS_LIMIT:
                 continue
             owner, now = current_plan.owners[host], self.env.now()
             if owner and plan.is_first_order(secret):
@@ -151,8 +165,17 @@ class CertificateReconciler(Reconciler):
                 if wait_s > 0 or owner_orders >= ORDERS_LIMIT // 2:
                     continue
                 self._rate_limiter.record_order(owner, now)
+            if host in domains:
+                self._domains[host] = domains[host]
             order = self._ensure_certificate(host, secret, settings)
             self._orders[host] = self.env.spawn(f"certificates/{host}", order)
+            # A task that is canceled before it starts runs none of its code.
+            self._orders[host].add_done_callback(partial(self._forget_order, host))
+
+    def _forget_order(self, host: str, _: object) -> None:
+        del self._orders[host]
+        self._domains.pop(host, None)
+        self.mailbox.send(_KEY)
 
     async def _ensure_certificate(
         self, host: str, secret: Secret | None, settings: Settings
@@ -172,15 +195,16 @@ class CertificateReconciler(Reconciler):
                     None,
                     plan.failure_labels(secret, settings, str(error), self.env.wall()),
                 )
-            new_id = SecretId(self.env.ids.new_id())
-            await self._write(
-                partial(plan.store_host, secret_id=new_id, host=host, data=data, host_labels=labels)
-            )
+            new_id, domain = SecretId(self.env.ids.new_id()), self._domains.get(host)
+
+            def store(tx: Transaction) -> None:
+                # The result says nothing about credentials that were set in the meantime.
+                if domain is None or tx.get(IngressDomain, domain.id) == domain:
+                    plan.store_host(tx, new_id, host, data, labels)
+
+            await self._write(store)
         except (Retryable, OutcomeUnknown) as error:
             log.info("host=%s certificate=unsaved why=%s", host, error)
-        finally:
-            del self._orders[host]
-            self.mailbox.send(_KEY)
 
     async def _check_current(self, secret: Secret | None, settings: Settings) -> Certificate | None:
         """Return the current certificate, or None if it is missing or due for renewal."""
@@ -195,10 +219,12 @@ class CertificateReconciler(Reconciler):
         return certificate if certificate.next_check_at_ns(now_ns) > now_ns else None
 
     async def _order_certificate(self, host: str, settings: Settings) -> Certificate:
+        if domain := self._domains.get(host):
+            account = await self._ensure_account(settings)
+            return await self._authority.order_domain(settings, account, domain)
         if host.startswith("*."):
             raise Retryable(
-                "wildcard domains cannot be validated over HTTP and require your own certificate: "
-                "see docs/guides/ingress.md"
+                "wildcard domains cannot be validated over HTTP; see 'skep ingress domain add'"
             )
         account = await self._ensure_account(settings)
         order = await self._authority.start_order(settings, account, host)

@@ -70,6 +70,9 @@ class LeaderClient:
         self.learners: Callable[[], frozenset[str]] = frozenset
         # The release of this manager and, on the leader, of each manager that has reported to it.
         self.releases: dict[str, str] = {}
+        # Whether lego is installed here, and in the same way, which managers are missing it.
+        self.has_lego: Callable[[], bool] = lambda: True
+        self.lego_missing: dict[str, bool] = {}
         # On the leader, called with each manager's report on its netproxies.
         self.on_netproxies: Callable[[NodeId, tuple[NetproxyProgress, ...]], None] | None = None
         self._env = env

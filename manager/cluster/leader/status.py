@@ -66,6 +66,7 @@ class StatusReporter(Actor[Hashable]):
     async def handle(self, message: Hashable) -> None:
         """Send one report."""
         leader, progress = self._leader, self._endpoints.progress()
+        leader.lego_missing[self._me] = not leader.has_lego()
         if leader.is_leader:
             if leader.on_netproxies is not None:
                 leader.on_netproxies(self._me, progress)
@@ -84,6 +85,7 @@ class StatusReporter(Actor[Hashable]):
             netproxies=progress,
             feature_level=FEATURE_LEVEL,
             release=leader.releases.get(self._me, ""),
+            is_lego_missing=leader.lego_missing[self._me],
         )
         try:
             response = await leader.call(
@@ -127,6 +129,7 @@ class StatusReporter(Actor[Hashable]):
             raise failed_precondition("this manager is not the leader")
         self._feature_levels[report.node_id] = report.feature_level
         self._leader.releases[report.node_id] = report.release
+        self._leader.lego_missing[report.node_id] = report.is_lego_missing
         if self._leader.on_netproxies is not None:
             self._leader.on_netproxies(report.node_id, report.netproxies)
         suspects = self._leader.dispatcher.paths.suspects

@@ -85,6 +85,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "PlanOperation StartOperation ScheduleOperation "
             "AcceptDuplicate DismissDuplicate "
             "AddChannel TestChannel RemoveChannel GetNotifications RetryCertificates "
+            "AddDomain RemoveDomain "
             "TransferLeadership BackupCluster SetAutolock GetUnlockKey EnableStorage",
         ),
     ),

@@ -74,7 +74,7 @@ _BY_BOUND: Mapping[str, tuple[tuple[ResponseBound, str], ...]] = {
             "CreateConfig GetConfig RemoveConfig CreateSecret GetSecret RemoveSecret SetRegistry "
             "RemoveRegistry SetBackupDestination ListBackupDestinations RemoveBackupDestination "
             "GetBackupUsage AddChannel TestChannel RemoveChannel GetNotifications RemoveImage "
-            "RetryCertificates UnfollowStack RequestPolls "
+            "RetryCertificates AddDomain RemoveDomain UnfollowStack RequestPolls "
             "GetVolume CreateVolume RemoveVolume RestoreBackup PlanRecovery "
             "RecoverVolume GetOperation PlanOperation StartOperation ScheduleOperation "
             "CancelOperation MoveVolumes RemoveRetainedCopy PlanDrain PlanReboot RebootNodes "

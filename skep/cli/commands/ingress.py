@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
+import sys
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.network import (
+    DomainAddOptions,
+    DomainRemoveOptions,
     IngressDisableOptions,
     IngressEnableOptions,
     IngressListOptions,
@@ -33,6 +38,7 @@ _FIELDS: Fields[HostRow] = (
     Field("https", "HTTPS", lambda row: row.is_https, lambda value: "yes" if value else "no"),
     Field("certificate", "CERTIFICATE", describe_certificate),
     Field("certificate_expires", "", lambda row: row.expires_s),
+    Field("dns_provider", "", lambda row: row.dns_provider),
     Field("problem", "PROBLEM", lambda row: row.problem),
 )
 
@@ -148,10 +154,56 @@ async def retry(cluster: Cluster, options: IngressRetryOptions) -> None:
     hosts = await cluster.secrets.retry_certificates()
     if not hosts:
         output.note("no certificate order has failed")
-    if options.detach:
-        return
+    if not options.detach:
+        await _wait_for_orders(cluster, hosts, options.timeout)
+
+
+def add_domain(options: DomainAddOptions) -> None:
+    """Add a domain or replace its settings, and wait for its certificate."""
+    domain, credentials = _normalize(options.domain), _read_credentials(options.credentials)
+
+    async def script(cluster: Cluster) -> None:
+        await cluster.secrets.add_domain(
+            domain, provider=options.provider, credentials=credentials, resolvers=options.resolver
+        )
+        if not options.detach:
+            output.note("ordering the certificate, which can take a few minutes")
+            await _wait_for_orders(cluster, [ingress.domain_subject(domain)], options.timeout)
+
+    session.run(options, script)
+
+
+@session.on_cluster
+async def remove_domain(cluster: Cluster, options: DomainRemoveOptions) -> None:
+    """Remove a domain and its credentials."""
+    print((await cluster.secrets.remove_domain(_normalize(options.domain))).name)
+
+
+def _normalize(domain: str) -> str:
+    return domain.lower().removesuffix(".")
+
+
+def _read_credentials(path: str) -> dict[str, str]:
+    """Read NAME=VALUE lines. A value may be quoted, but has no escapes or references."""
+    try:
+        data = sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
+        text = data.decode("utf-8-sig")
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", "it is not UTF-8 text")
+        raise Failure(f"--credentials {path}: {reason}", Exit.USAGE) from None
+    credentials = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        if match := re.fullmatch(r"""(?:export +)?(\w+) *= *(["']?)(.*)\2""", line.strip()):
+            credentials[match[1]] = match[3]
+        elif line.strip() and not line.lstrip().startswith("#"):
+            raise Failure(f"--credentials {path}: line {number} is not NAME=VALUE", Exit.USAGE)
+    return credentials
+
+
+async def _wait_for_orders(cluster: Cluster, hosts: Iterable[str], timeout_s: float) -> None:
+    """Print each host that gets a certificate. Raises Failure if a requested order does not."""
     pending, problems = set(hosts), []
-    deadline = cluster.clock.now() + options.timeout
+    deadline = cluster.clock.now() + timeout_s
     while pending and cluster.clock.now() < deadline:
         await cluster.clock.sleep(session.POLL_INTERVAL_S)
         for secret in await cluster.secrets.list():

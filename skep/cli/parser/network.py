@@ -14,11 +14,13 @@ from skep.cli.options import (
 from skep.cli.parser.options import (
     ANY_BUT_LABELS,
     Subparsers,
+    add_parser,
     command,
     docker_details,
     filtered,
     listing,
     report,
+    seconds,
     stale,
     target,
     waiting,
@@ -157,6 +159,21 @@ class IngressRetryOptions(ClusterOptions, TimedWaitOptions):
     """Options for `skep ingress retry`."""
 
 
+class DomainAddOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep ingress domain add`."""
+
+    domain: str
+    provider: str
+    credentials: str
+    resolver: list[str]
+
+
+class DomainRemoveOptions(ClusterOptions):
+    """Options for `skep ingress domain rm`."""
+
+    domain: str
+
+
 class IngressListOptions(ClusterOptions, ListOptions, StaleOptions):
     """Options for `skep ingress ls`."""
 
@@ -209,3 +226,20 @@ def ingress(ingress: Subparsers) -> None:
         stale,
         aliases=("status",),
     )
+    _domain(add_parser(ingress, "domain", "manage wildcard certificates").add_commands())
+
+
+def _domain(group: Subparsers) -> None:
+    text = "obtain and renew a certificate for a domain and its wildcard, or replace its settings"
+    add = command(group, "add", "ingress.add_domain", DomainAddOptions, text, target)
+    add.argument("domain", "DOMAIN")
+    add.value("--provider", "CODE", "DNS provider, as listed by 'lego dnshelp'", required=True)
+    text = "file with the provider's variables as NAME=VALUE lines, or - for stdin"
+    add.value("--credentials", "FILE", text, required=True)
+    text = "DNS server that resolves the public zone (default: the leader's); can be repeated"
+    add.values("--resolver", "IP[:PORT]", text)
+    add.switch("-d --detach", "exit immediately instead of waiting")
+    add.value("--timeout", "DURATION", "how long to wait (default: 10m)", type=seconds, default=600)
+    text = "remove a domain and its credentials; its certificate stays in use until it expires"
+    remove = command(group, "rm", "ingress.remove_domain", DomainRemoveOptions, text, target)
+    remove.argument("domain", "DOMAIN")

@@ -147,6 +147,8 @@ class ManagerReport(Struct, frozen=True, kw_only=True):
     """The highest `Cluster.feature_level` that the manager supports."""
     release: str = ""
     """The Skep version that the manager runs."""
+    is_lego_missing: bool = False
+    """Whether the manager could not order certificates for domains."""
 
 
 class ManagerReportResponse(Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from skep.domain.messages.control import CreateServiceRequest, GetRequest
 from skep.domain.messages.joining import JoinToken
 from skep.domain.messages.session import AssignmentSet
 from skep.domain.rows.backups import BackupDestination, BackupSettings
+from skep.domain.rows.domains import IngressDomain
 from skep.domain.rows.git import GitStatus, PendingDeploy, StackKeys
 from skep.domain.rows.image_checks import (
     ImageCheck,
@@ -49,7 +50,7 @@ from tests.support.domain import all_structs, any_of, minimal_instance
 UNSENT = {IdempotencyRecord, JoinToken, UnlockKey, Secret, Registry, StorageReport, TaskUser}
 UNSENT |= {BackupDestination, BackupJobFailure, BackupResult, BackupSettings, RetainedFiles}
 UNSENT |= {CachedImage, ImageCheck, ManifestFetch, NotifiedImage, RegistryBackoff, RegistryUsage}
-UNSENT |= {KnownImage, StackImages, StopPolicy}
+UNSENT |= {IngressDomain, KnownImage, StackImages, StopPolicy}
 UNSENT |= {GitStatus, Location, PendingDeploy, Release, SpecChange, StackKeys}
 SENT = [kind for kind in all_structs() if kind not in UNSENT]
 

@@ -331,7 +331,7 @@ def _check_https(evidence: Evidence) -> Iterator[_Finding]:
     if not (certified or lookup(router.spec.labels, ingress.ACME_SERVER)):
         yield _failed("the ingress router has no certificates, and does not request any", enable)
     hosts = {host for service in services for host in routing_of(service.spec).secured}
-    missing = [host for host in hosts if not certified & {host, f"*.{host.partition('.')[2]}"}]
+    missing = [host for host in hosts if certified.isdisjoint(ingress.list_subjects(host))]
     if missing:
         yield _failed(f"no certificate for {join_names(sorted(missing))}", "skep ingress ls")
     yield _passed("every HTTPS host has a certificate" if hosts else "no host uses HTTPS yet")

@@ -12,6 +12,7 @@ from skep.domain.base import replace
 from skep.domain.principal import Principal, followed_stack
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.backups import BackupDestination
+from skep.domain.rows.domains import IngressDomain
 from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
@@ -82,8 +83,11 @@ def _is_user(principal: Principal, user: User) -> bool:
     return (principal.user, principal.user_created_at_ns) == (user.id, user.created_at_ns)
 
 
+_Authored = User | NotificationChannel | BackupDestination | Registry | IngressDomain
+
+
 def _list_credentials(tx: Transaction, user: User) -> Iterator[str]:
-    rows: list[tuple[User | NotificationChannel | BackupDestination | Registry, str, str]] = []
+    rows: list[tuple[_Authored, str, str]] = []
     for other in tx.all(User):
         if other.serials and other.id != user.id:
             rows.append((other, f"{other.role.value} {other.id}", f"user rm {other.id}"))
@@ -92,6 +96,8 @@ def _list_credentials(tx: Transaction, user: User) -> Iterator[str]:
     for row in tx.all(BackupDestination):
         if row.endpoint is not None:
             rows.append((row, f"backup destination {row.id}", f"backup destination rm {row.id}"))
+    for domain in tx.all(IngressDomain):
+        rows.append((domain, f"DNS credentials for {domain.id}", f"ingress domain rm {domain.id}"))
     for registry in tx.all(Registry):
         command = f"registry logout {shlex.quote(registry.name)}"
         rows.append((registry, f"credentials for registry {registry.name}", command))

@@ -95,11 +95,13 @@ class CustomCertificates:
 
     def find(self, host: str) -> ssl.SSLContext | None:
         """Return the TLS context for a host, or None if it has no certificate."""
-        names = (host.lower(), f"*.{host.lower().partition('.')[2]}")
+        names = ingress.list_subjects(host.lower())
         secrets_by_host = {
             name: secret
             for secret in self._store.tables.all(Secret)
-            if not secret.stack and (name := lookup(secret.spec.labels, ingress.HOST)) in names
+            if secret.spec.data
+            and not secret.stack
+            and (name := lookup(secret.spec.labels, ingress.HOST)) in names
         }
         secret = next((secrets_by_host[name] for name in names if name in secrets_by_host), None)
         if secret is None:

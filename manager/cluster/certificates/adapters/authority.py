@@ -1,4 +1,4 @@
-"""ACME (RFC 8555) client that orders certificates using HTTP-01 challenges.
+"""ACME (RFC 8555) client that orders certificates using HTTP-01 challenges, or through lego.
 
 The acme library is blocking, so each call runs in a thread with a separate connection. The library
 is imported when the first certificate is ordered.
@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING, Any
 from skep import __version__
 from skep.domain.address import Address, format_address
 from skep.domain.download_limits import LimitExceeded
+from skep.domain.rows.domains import IngressDomain
 from skep.errors import Retryable
 from skep.manager.cluster.certificates.actor import Challenge
+from skep.manager.cluster.certificates.adapters import lego
 from skep.manager.cluster.certificates.core.plan import Certificate, Settings
 from skep.rpc.boundedhttp import BoundedHttp, Route
 
@@ -52,6 +54,14 @@ class AcmeAuthority:
         self, settings: Settings, account: bytes, order: Challenge
     ) -> Certificate:
         return await asyncio.to_thread(_complete_order, settings, account, order)
+
+    async def order_domain(
+        self, settings: Settings, account: bytes, domain: IngressDomain
+    ) -> Certificate:
+        key, request = await asyncio.to_thread(_create_request, domain.id, f"*.{domain.id}")
+        chain = await lego.obtain_chain(settings, _export_key(account), domain, request)
+        _check_issued(chain, request)
+        return await self.check(settings, account, chain, key)
 
     async def check(self, settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
         return await asyncio.to_thread(_check, settings, account, chain, key)
@@ -169,31 +179,65 @@ def _register(settings: Settings, account: bytes | None) -> bytes:
     return json.dumps({"uri": uri, "key": key}, sort_keys=True).encode()
 
 
-def _start_order(settings: Settings, account: bytes, host: str) -> Challenge:
-    from acme import challenges
+def _export_key(account: bytes) -> bytes:
+    """Return an account's private key in the PEM format that all versions of lego read."""
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+    from josepy.jwk import JWK
+
+    key: Any = JWK.from_json(json.loads(account)["key"])
+    return bytes(
+        key.key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
+    )
+
+
+def _check_issued(chain: str, signing_request: bytes) -> None:
+    """Raise Retryable unless a certificate has the key and the names that were requested."""
+    from cryptography import x509
+
+    request = x509.load_pem_x509_csr(signing_request)
+    with contextlib.suppress(ValueError, x509.ExtensionNotFound):
+        issued = x509.load_pem_x509_certificate(chain.encode())
+        requested_names, names = (
+            set(item.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
+            for item in (request, issued)
+        )
+        if issued.public_key() == request.public_key() and names == requested_names:
+            return
+    raise Retryable("lego returned a certificate that does not match the request")
+
+
+def _create_request(*hosts: str) -> tuple[str, bytes]:
+    """Return a new private key and its certificate signing request, in PEM format."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
     key = ec.generate_private_key(ec.SECP256R1())
-    names = x509.SubjectAlternativeName([x509.DNSName(host)])
+    names = x509.SubjectAlternativeName([x509.DNSName(host) for host in hosts])
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
     request = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+    private = key.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.NoEncryption(),
+    )
+    return private.decode(), request.public_bytes(serialization.Encoding.PEM)
+
+
+def _start_order(settings: Settings, account: bytes, host: str) -> Challenge:
+    from acme import challenges
+
+    key, request = _create_request(host)
     with _client(settings, account) as client:
-        order = client.new_order(request.public_bytes(serialization.Encoding.PEM))
+        order = client.new_order(request)
         assert client.net.key is not None
-        private = key.private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        )
         for authorization in order.authorizations:
             for offered in authorization.body.challenges:
                 if isinstance(offered.chall, challenges.HTTP01):
                     return Challenge(
                         token=offered.chall.encode("token"),
                         key_authorization=offered.chall.key_authorization(client.net.key),
-                        key=private.decode(),
+                        key=key,
                         order=order,
                     )
         raise Retryable("the CA does not offer an HTTP-01 challenge")

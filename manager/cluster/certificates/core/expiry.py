@@ -15,7 +15,7 @@ from skep.domain.rows.objects import Secret
 from skep.domain.rows.users import User
 from skep.errors import Rejected
 from skep.identity.certificates import read_validity_ns
-from skep.manager.cluster.certificates.core.plan import host_owners
+from skep.manager.cluster.certificates.core.plan import domains_by_subject, host_owners
 from skep.manager.database.store.core.tables import View
 
 EXPIRY_WARNING_NS = 14 * 86_400 * SECOND_NS
@@ -83,8 +83,10 @@ def _list_ingress_expirations(view: View) -> Iterator[Expiration]:
         for secret in sorted(view.all(Secret), key=lambda secret: secret.created_at_ns)
         if (host := lookup(secret.spec.labels, ingress.HOST))
     }
-    hosts = set(host_owners(view) if secrets else ())
-    hosts |= {f"*.{host.partition('.')[2]}" for host in hosts}
+    hosts = set(domains_by_subject(view))
+    for host in host_owners(view) if secrets else ():
+        subjects = ingress.list_subjects(host)
+        hosts.update([name for name in subjects if name in secrets and secrets[name].spec.data][:1])
     for host in sorted(hosts & secrets.keys()):
         if validity := _read_validity(split_pem(secrets[host].spec.data)[0].encode()):
             yield Expiration("ingress", host, *validity)

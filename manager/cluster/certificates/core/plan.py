@@ -4,6 +4,9 @@ All state is stored in secrets, with the labels defined in `skep.domain.ingress`
 secret, which holds its certificate or the reason why it has none. The `NEXT_NS` label is the time
 of the next check or retry. A secret without that label is a user-provided certificate and is never
 modified.
+
+An `IngressDomain` is scheduled like a host with the name `ingress.domain_subject`. It replaces the
+orders for the hosts that it covers.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from skep.domain.address import Address
 from skep.domain.base import SECOND_NS, Pairs, SecretId, lookup, pairs, replace
 from skep.domain.messages.endpoints import is_serving
 from skep.domain.messages.files import RetryCertificatesRequest, RetryCertificatesResponse
+from skep.domain.rows.domains import IngressDomain
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Secret, Service
 from skep.domain.spec.routing import routing_of
@@ -35,7 +39,9 @@ MAX_RETRY_DELAY_NS = 12 * HOUR_NS
 CHECK_INTERVAL_NS = 6 * HOUR_NS
 # If the CA does not suggest a time, a certificate is renewed after this fraction of its lifetime.
 RENEWAL_FRACTION = 2 / 3
-PROBLEM_LIMIT = 300
+# The router prefers a host's certificate to a wildcard, so it must be removed before it expires.
+SUPERSEDED_NS = 30 * 24 * HOUR_NS
+PROBLEM_LIMIT = 400
 # Let's Encrypt accepts 300 orders per account every three hours. Each deployer may use half of
 # them: an initial burst, then one order per period.
 ORDER_BURST = 50
@@ -125,7 +131,7 @@ def plan(view: View, settings: Settings, now_ns: int) -> Plan:
     secrets = dict(_by_host(view.all(Secret)))
     due: dict[str, Secret | None] = {}
     upcoming: list[int] = []
-    owners = host_owners(view)
+    owners = list_orderable(view)
     for host in owners:
         secret = secrets.get(host)
         if secret is None and f"*.{host.partition('.')[2]}" in secrets:
@@ -150,23 +156,48 @@ def _urgency(secret: Secret | None, settings: Settings, now_ns: int) -> tuple[in
     if secret is None:
         return 0, 0
     labels = secret.spec.labels
-    expires_at_ns = (
-        int(lookup(labels, ingress.EXPIRES_NS) or 0) if is_from_ca(secret, settings) else 0
-    )
+    expires_at_ns = _expires_at_ns(secret) if is_from_ca(secret, settings) else 0
     return max(0, expires_at_ns - now_ns), int(lookup(labels, ingress.FAILURES) or 0)
 
 
 def remove_obsolete(tx: Transaction, now_ns: int) -> None:
-    """Remove the secrets of hosts that no service uses.
+    """Remove the secrets that are no longer renewed.
 
-    A secret is retained until its certificate expires, because the service may be redeployed.
+    A secret is retained until its certificate expires, because the service may be redeployed, or
+    until it would have been renewed, if a domain has a valid certificate for its host.
     """
-    hosts = host_owners(tx)
-    for host, row in list(_by_host(tx.all(Secret))):
-        is_user_provided = lookup(row.spec.labels, ingress.NEXT_NS) is None
-        expires_at_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
-        if host not in hosts and not is_user_provided and expires_at_ns <= now_ns:
-            tx.remove(Secret, row.id)
+    hosts, secrets = list_orderable(tx), list(_by_host(tx.all(Secret)))
+    domains = domains_by_subject(tx)
+    valid = {host for host, row in secrets if host in domains and _expires_at_ns(row) > now_ns}
+    for host, row in secrets:
+        if host not in hosts and not is_user_provided(row):
+            margin_ns = 0 if valid.isdisjoint(ingress.list_subjects(host)) else SUPERSEDED_NS
+            if _expires_at_ns(row) <= now_ns + margin_ns:
+                tx.remove(Secret, row.id)
+
+
+def _expires_at_ns(secret: Secret) -> int:
+    return int(lookup(secret.spec.labels, ingress.EXPIRES_NS) or 0)
+
+
+def is_user_provided(secret: Secret) -> bool:
+    """Return whether a user has provided a host's certificate."""
+    return lookup(secret.spec.labels, ingress.NEXT_NS) is None
+
+
+def domains_by_subject(view: View) -> dict[str, IngressDomain]:
+    """Return the domains by the `HOST` label of their certificates."""
+    return {ingress.domain_subject(row.id): row for row in tuple(view.all(IngressDomain))}
+
+
+def list_orderable(view: View) -> dict[str, str]:
+    """Return the domains and the hosts that no domain covers, mapped to their owners."""
+    domains = dict.fromkeys(domains_by_subject(view), "")
+    return domains | {
+        host: owner
+        for host, owner in host_owners(view).items()
+        if domains.keys().isdisjoint(ingress.list_subjects(host))
+    }
 
 
 def host_owners(view: View) -> dict[str, str]:
@@ -209,6 +240,11 @@ def _by_host(secrets: Iterable[Secret]) -> Iterator[tuple[str, Secret]]:
     )
 
 
+def find_secret(view: View, host: str) -> Secret | None:
+    """Return the secret with exactly this `HOST` label."""
+    return next((row for name, row in _by_host(view.all(Secret)) if name == host), None)
+
+
 def _next_ns(secret: Secret, settings: Settings, now_ns: int) -> int | None:
     text = lookup(secret.spec.labels, ingress.NEXT_NS)
     if text is None:
@@ -223,14 +259,25 @@ def is_from_ca(secret: Secret, settings: Settings) -> bool:
 
 
 def is_current(secret: Secret, settings: Settings) -> bool:
-    """Return whether a host's last order succeeded, and went to the configured CA.
+    """Return whether a host's last order succeeded at the configured CA, and none is requested.
 
     After a failed order, the secret has the new CA's label, but still the previous certificate.
     """
-    return is_from_ca(secret, settings) and lookup(secret.spec.labels, ingress.FAILURES) is None
+    labels = dict(secret.spec.labels)
+    is_requested = labels.get(ingress.NEXT_NS) == ingress.RETRY_NOW
+    return is_from_ca(secret, settings) and ingress.FAILURES not in labels and not is_requested
 
 
 # ------------------------------------------------------------------------------- stored state
+
+
+def check_can_order(view: View) -> None:
+    """Raise CallError unless a CA is configured and a router is running."""
+    if settings_of(view) is None:
+        raise failed_precondition(
+            "cannot order certificates: the ingress router is not running, or was enabled without "
+            "--certificates; see 'skep ingress ls'"
+        )
 
 
 def retry_certificates(
@@ -241,12 +288,8 @@ def retry_certificates(
     Raises:
         CallError: No CA is configured, or no router is running.
     """
-    if settings_of(tx) is None:
-        raise failed_precondition(
-            "cannot order certificates: the ingress router is not running, or was enabled without "
-            "--certificates; see 'skep ingress ls'"
-        )
-    owners, hosts = host_owners(tx), []
+    check_can_order(tx)
+    owners, hosts = list_orderable(tx), []
     for host, row in list(_by_host(tx.all(Secret))):
         labels = dict(row.spec.labels)
         if host in owners and ingress.FAILURES in labels:
@@ -260,12 +303,17 @@ def store_host(
     tx: Transaction, secret_id: SecretId, host: str, data: bytes | None, host_labels: Pairs
 ) -> None:
     """Store a host's certificate and labels. If `data` is None, keep the existing certificate."""
-    existing = next((row for name, row in _by_host(tx.all(Secret)) if name == host), None)
-    if existing is not None and lookup(existing.spec.labels, ingress.NEXT_NS) is None:
+    existing = find_secret(tx, host)
+    if existing is not None and is_user_provided(existing):
         return  # A user has since provided a certificate.
     labels = dict(host_labels)
+    if domain := domains_by_subject(tx).get(host):
+        labels[ingress.DNS_PROVIDER] = domain.provider
     if existing is None:
-        spec = SecretSpec(name=f"ingress-{host.replace('*', 'any')}", data=data or b"")
+        name = f"ingress-{host.rpartition(',')[2].replace('*', 'any')}"
+        # Any deployer can take the name.
+        name = f"{name}-{secret_id}" if tx.named(Secret, name) else name
+        spec = SecretSpec(name=name, data=data or b"")
         labels[ingress.HOST] = host
         tx.create(Secret(id=secret_id, name=spec.name, spec=replace(spec, labels=pairs(labels))))
         return

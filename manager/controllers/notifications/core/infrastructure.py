@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from functools import partial
 
+from skep.domain import ingress
+from skep.domain.base import lookup
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Service, Task
 from skep.domain.rows.outages import OutageStage
@@ -13,6 +15,7 @@ from skep.explain.host_networks import describe_conflicts
 from skep.explain.mass_loss import list_mass_loss_warnings
 from skep.explain.recovery import describe_ahead, describe_unknown
 from skep.explain.text import format_utc, join_names
+from skep.manager.cluster.certificates.core import plan
 from skep.manager.cluster.certificates.core.expiry import list_expirations
 from skep.manager.controllers.notifications.core.conditions import Condition, State
 from skep.manager.controllers.notifications.core.diagnosis import describe_service
@@ -180,7 +183,16 @@ def _check_disk(node: Node) -> Condition:
 
 
 def observe_certificates(view: View, now_ns: int) -> Iterator[Condition]:
-    """Yield the conditions of all certificates."""
+    """Yield the conditions of all certificates, and of the orders for domains."""
+    for name, domain in plan.domains_by_subject(view).items():
+        key, secret = f"certificate/order/{domain.id}", plan.find_secret(view, name)
+        subject = f"certificate for {domain.id} and *.{domain.id}"
+        if problem := secret and lookup(secret.spec.labels, ingress.PROBLEM):
+            details = [problem, "Fix the cause, and run: skep ingress retry"]
+            yield Condition(key, State.FAILING, f"Cannot obtain a {subject}", details.copy)
+        else:
+            state = State.HEALTHY if secret and secret.spec.data else State.UNKNOWN
+            yield Condition(key, state, f"Obtained a {subject}")
     for certificate in list_expirations(view):
         key = f"certificate/{certificate.kind}/{certificate.name}"
         subject = certificate.subject[0].upper() + certificate.subject[1:]

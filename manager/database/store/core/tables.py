@@ -15,6 +15,7 @@ from skep.domain.base import NodeId, ServiceId
 from skep.domain.groups import owner_of
 from skep.domain.rows.authority import Authority, Certificate, Revocation
 from skep.domain.rows.backups import Backup, BackupDestination, BackupSeries, BackupSettings
+from skep.domain.rows.domains import IngressDomain
 from skep.domain.rows.git import GitSource, StackKeys
 from skep.domain.rows.image_checks import ImageCheck, RegistryUsage
 from skep.domain.rows.images import CachedImage, Image, StackImages
@@ -82,6 +83,7 @@ TABLES: Mapping[str, type[Object]] = {
     "stack_keys": StackKeys,
     "release": Release,
     "stack_images": StackImages,
+    "ingress_domain": IngressDomain,
 }
 """All tables by their on-disk name, in snapshot order."""
 

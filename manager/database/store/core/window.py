@@ -6,6 +6,7 @@ from collections import deque
 
 from skep.domain.base import encode, replace
 from skep.domain.rows.authority import Authority, JoinKey
+from skep.domain.rows.domains import IngressDomain
 from skep.domain.rows.git import StackKeys
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
@@ -21,7 +22,9 @@ WINDOW_BYTES = 64 * 1024 * 1024
 _FIXED_SIZE_KINDS = frozenset((Task, Node))
 _FIXED_SIZE_BYTES = 1024
 
-WITH_CONTENT = frozenset((Config, Secret, Registry, Authority, NotificationChannel, StackKeys))
+WITH_CONTENT = frozenset(
+    (Config, Secret, Registry, Authority, NotificationChannel, StackKeys, IngressDomain)
+)
 # The audit log has a dedicated call and would fill the window. Responses retained for retries are
 # never watched, and each can be a megabyte.
 _UNWATCHED = frozenset((AuditEntry, IdempotencyRecord))
@@ -126,6 +129,8 @@ def _without_content(row: Object) -> Object:
             return replace(row, password="")
         case NotificationChannel():
             return replace(row, url="")
+        case IngressDomain():
+            return replace(row, credentials=())
         case StackKeys():
             return StackKeys(id=row.id, version=row.version, owner=row.owner)
         case Authority():

@@ -12,6 +12,7 @@ from skep.domain.base import ClusterId, NodeId, ServiceId, TaskId, VolumeId, rep
 from skep.domain.compatibility import FEATURE_LEVEL
 from skep.domain.rows.authority import Certificate
 from skep.domain.rows.backups import SETTINGS_ID, BackupSettings
+from skep.domain.rows.domains import IngressDomain
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.notifications import NotificationChannel
 from skep.domain.rows.objects import (
@@ -73,6 +74,13 @@ def test_objects_tied_to_old_machines_are_dropped() -> None:
     assert [service.name for service in new.tables.all(Service)] == ["web"]
     assert [*new.tables.all(Node), *new.tables.all(Task), *new.tables.all(Certificate)] == []
     assert [*new.tables.all(Volume)] == [Volume(id=VolumeId("v1"), name="data")]
+
+
+def test_domains_are_restored_with_their_credentials() -> None:
+    old = backup_database()
+    old.tables.put(row := IngressDomain(id="a.org", provider="desec", credentials=(("A_B", "c"),)))
+    new = build_restored_database(old, ClusterId("new"), 64, 9)
+    assert [*new.tables.all(IngressDomain)] == [row]
 
 
 def test_cluster_with_only_a_notification_channel_is_paused() -> None:
