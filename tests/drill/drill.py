@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import shutil
 import sys
 import time
@@ -239,7 +240,11 @@ class Drill:
 
     def _query(self, *words: str) -> Any:
         result = self.operator.run(*words, "--format", "json")
-        return [] if result.returncode else json.JSONDecoder().raw_decode(result.stdout)[0]
+        # patronictl prints warnings first while an etcd member is unavailable.
+        start = re.search(r"^\[", result.stdout, re.MULTILINE)
+        if result.returncode or start is None:
+            return []
+        return json.JSONDecoder().raw_decode(result.stdout, start.start())[0]
 
     def _list_nodes(self) -> dict[str, dict[str, Any]]:
         return {row["name"]: row for row in self._query("node", "ls")}
