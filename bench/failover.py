@@ -118,7 +118,9 @@ class Swarm:
         with cut_power(node, ()):
             eventually(lambda: b"Down" in peer.run("docker", "node", "ls").stdout, DEADLINE_S)
             self._wait_for_visitors()
-            outages_s = {each.name: each.measure_outage_s(lost_at) for each in self.visitors}
+            outages_s = {
+                visitor.name: visitor.measure_outage_s(lost_at) for visitor in self.visitors
+            }
         drills.log(f"Swarm lost {node.name}, with {sorted(roles)}: {outages_s}")
         self.wait_until_whole()
         return Outcome(roles, outages_s)
@@ -136,7 +138,9 @@ class Swarm:
 
     def _wait_for_visitors(self) -> None:
         now = time.monotonic()
-        eventually(lambda: all(each.is_served(now) for each in self.visitors), DEADLINE_S, "served")
+        eventually(
+            lambda: all(visitor.is_served(now) for visitor in self.visitors), DEADLINE_S, "served"
+        )
 
 
 def _describe_application(name: str, host: str, options: str) -> str:

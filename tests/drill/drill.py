@@ -170,12 +170,14 @@ class Drill:
                 lambda: self._list_nodes().get(node.name, {}).get("status") == "down", "down"
             )
             self._wait_for_visitors()
-            outages_s = {each.name: each.measure_outage_s(lost_at) for each in self.visitors}
+            outages_s = {
+                visitor.name: visitor.measure_outage_s(lost_at) for visitor in self.visitors
+            }
             log(f"outages: {_format(outages_s)}")
             self._check_commits()
             returned_at = time.monotonic()
         self.wait_until_whole()
-        later_s = {each.name: each.measure_outage_s(returned_at) for each in self.visitors}
+        later_s = {visitor.name: visitor.measure_outage_s(returned_at) for visitor in self.visitors}
         log(f"{node.name} is back; last failures after its return: {_format(later_s)}")
         return Outcome(roles, outages_s)
 
@@ -231,7 +233,9 @@ class Drill:
 
     def _wait_for_visitors(self) -> None:
         now = time.monotonic()
-        self._wait(lambda: all(each.is_served(now) for each in self.visitors), "all are served")
+        self._wait(
+            lambda: all(visitor.is_served(now) for visitor in self.visitors), "all are served"
+        )
 
     def _check_commits(self) -> None:
         for visitor in self.databases:

@@ -32,7 +32,8 @@ def test_each_node_can_be_lost(drill: Drill, fault: Fault) -> None:
     assert roles == {drills.LEADER, drills.ADDRESS, drills.WRITER, drills.PRIMARY}
     log(
         ", ".join(
-            f"{each.name}: {len(each.list_acknowledged())} commits" for each in drill.databases
+            f"{database.name}: {len(database.list_acknowledged())} commits"
+            for database in drill.databases
         )
     )
 

@@ -56,7 +56,7 @@ class Visitor:
 
     def is_served(self, since: float) -> bool:
         """Return whether the last `STREAK` requests all succeeded, after a `time.monotonic()`."""
-        recent = [each for each in self.attempts[-STREAK:] if each.ended_at > since]
+        recent = [attempt for attempt in self.attempts[-STREAK:] if attempt.ended_at > since]
         return len(recent) == STREAK and not any(attempt.error for attempt in recent)
 
     def measure_outage_s(self, since: float) -> float:
@@ -67,7 +67,7 @@ class Visitor:
 
     def list_acknowledged(self) -> set[int]:
         """Return the numbers that the database must contain."""
-        return {each.number for each in self.attempts if not each.error}
+        return {attempt.number for attempt in self.attempts if not attempt.error}
 
     def find_lost(self) -> set[int]:
         """Return the acknowledged numbers that the database does not contain."""
