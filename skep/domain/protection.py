@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from skep.domain.base import Pairs
+from skep.domain.base import Pairs, ServiceId, pairs
 from skep.domain.claims import (
     ALL_HOSTS,
     Claimant,
@@ -29,6 +29,7 @@ from skep.domain.spec.routing import (
     COMMON_REDIRECT,
     HTTP,
     HTTPS,
+    NO_BACKEND,
     REFUSE,
     TO_HTTPS,
     Hazard,
@@ -38,7 +39,8 @@ from skep.domain.spec.rules import Requests, key_of
 from skep.domain.spec.service import ServiceSpec
 from skep.patterns import Pattern
 
-_MIDDLEWARES = "traefik.http.middlewares."
+_ROUTERS, _MIDDLEWARES = "traefik.http.routers.", "traefik.http.middlewares."
+_MATCHING_FIELDS = ("rule", "rulesyntax", "entrypoints", "tls")
 # The kinds of middlewares that never refuse a request.
 _HARMLESS = frozenset(
     (
@@ -119,6 +121,35 @@ def iter_protected_over_https(claimants: Collection[Claimant]) -> Iterator[Route
             is_https_only = router.has_tls or HTTP not in router.entry_points
             if is_https_only and resolver.find_protection(claimant, router):
                 yield router
+
+
+def refuse_protected(specs: Iterable[ServiceSpec]) -> Pairs:
+    """Return the labels of routers that refuse all requests for the services' protected routes.
+
+    A middleware that a service does not define itself counts as protection.
+    """
+    result: dict[str, str] = {}
+    for index, spec in enumerate(specs):
+        claimant = Claimant(ServiceId(""), spec.name, "", routing_of(spec).labels)
+        resolver, labels = _Resolver((claimant,)), dict(claimant.labels)
+        for router in read_routers(claimant.labels):
+            if resolver.find_protection(claimant, router):
+                name = f"{router.name}-{index}"
+                result |= label_refusal(name, router, labels, router.effective_priority)
+    return pairs(result)
+
+
+def label_refusal(
+    name: str, router: Router, labels: Mapping[str, str], priority: int
+) -> dict[str, str]:
+    """Return the labels of a router that responds with 403 to all requests that `router` matches.
+
+    `labels` must define `router`.
+    """
+    fields = {field: labels.get(f"{_ROUTERS}{router.name}.{field}") for field in _MATCHING_FIELDS}
+    fields |= {"priority": str(priority), "middlewares": REFUSE, "service": NO_BACKEND}
+    fields["observability.metrics"] = "false"
+    return {f"{_ROUTERS}{name}.{field}": text for field, text in fields.items() if text}
 
 
 def _find_missing(resolver: _Resolver, claimant: Claimant) -> Iterator[Hazard]:

@@ -605,6 +605,9 @@ def test_an_update_of_another_route_of_the_host_does_not_make_a_rename_a_split(
     finish(stage)
 
 
+REFUSED = "shop/refusals (down)"
+
+
 def protect(service: ServiceSpec, rule: str) -> ServiceSpec:
     router = "traefik.http.routers.admin"
     return replace(service, labels=((f"{router}.middlewares", "login"), (f"{router}.rule", rule)))
@@ -702,8 +705,30 @@ def test_a_rollback_of_a_rename_with_downtime_restores_a_protected_route_at_once
     run(stage, 8)
     stage.advance(400)
     run(stage, 8, stalled=("admin",))
-    assert client.seen[rule][-1] == "admin (down)"
+    assert client.seen[rule][-2:] == [REFUSED, "admin (down)"]
     finish(stage, UpdateState.ROLLBACK_COMPLETED)
+    assert "nothing" not in client.seen[rule]
+
+
+@pytest.mark.parametrize("middleware", ["basicauth.users", "stripprefix.prefixes"])
+def test_a_protected_route_is_refused_from_the_removal_of_its_service_until_the_release_ends(
+    stage: Stage, middleware: str
+) -> None:
+    """The broader route of "site" is served long before "admin" has the edited rule."""
+    old, new = (f"{HOST} && PathPrefix(`{path}`)" for path in ("/admin", "/adm"))
+    web = app("web", routes=(ROUTE,), mounts=(DATA,))
+    first = protect(web, old)
+    definition = f"traefik.http.middlewares.login.{middleware}", "/admin"
+    client = start(stage, [old], replace(first, labels=(definition, *first.labels)), app("admin"))
+    services = replace(web, name="site"), protect(app("admin", 2), new), app("db")
+    deploy(stage, *services, dependencies=(after("admin", "db", Condition.HEALTHY),))
+    run(stage, 10, stalled=("db",))
+    expected = ["web", REFUSED, "nothing"] if "auth" in middleware else ["web", "nothing"]
+    assert client.seen[old] == expected[:2]
+    # A manager that has just started sends the same.
+    assert Client(stage, old).seen[old] == expected[1:2]
+    finish(stage)
+    assert client.seen[old] == expected
 
 
 @pytest.mark.parametrize("is_watched", [False, True], ids=["rollout", "watch"])

@@ -131,6 +131,36 @@ def test_a_proxy_takes_over_from_the_service_that_it_depends_on(site: Site) -> N
     assert Browser("other.test").get(site.routers[0]).version == "old"
 
 
+def test_a_broader_route_never_gets_the_requests_of_a_protected_route(site: Site) -> None:
+    def admin(path: str) -> dict[str, Any]:
+        labels = {
+            "traefik.enable": "true",
+            "traefik.http.routers.admin.rule": f"Host(`private.test`) && PathPrefix(`{path}`)",
+            "traefik.http.routers.admin.entrypoints": "web",
+            "traefik.http.routers.admin.middlewares": "login",
+            "traefik.http.middlewares.login.basicauth.users": "nobody:locked",
+            "traefik.http.services.admin.loadbalancer.server.port": str(TARGET),
+        }
+        return app("admin") | {
+            "deploy": {"labels": labels, "update_config": {"order": "stop-first"}}
+        }
+
+    def visit(path: str) -> set[int]:
+        site.net.settle()
+        return {Browser("private.test").get(at, path).status for at in site.routers}
+
+    web = app("web") | {"x-http": "private.test"}
+    assert site.deploy("private", web=web, admin=admin("/admin")).returncode == 0
+    eventually(lambda: (visit("/"), visit("/admin")) == ({200}, {401}), WAIT_S)
+    # The failure keeps the release open after "admin" is gone.
+    failing = {"command": ["false"], "depends_on": {"back": {"condition": "service_healthy"}}}
+    result = site.deploy("private", "--prune", "--keep", web=web, back=admin("/new"), job=failing)
+    assert "paused because" in result.stderr
+    assert [visit(path) for path in ("/", "/admin", "/new")] == [{200}, {403}, {401}]
+    assert site.deploy("private", "--prune", web=web, back=admin("/new")).returncode == 0
+    eventually(lambda: visit("/admin") == {200}, WAIT_S)
+
+
 def test_an_update_moves_to_another_target_port(site: Site) -> None:
     port = site.net.port()
     browsers = Browser("", port), Browser("moved.test")

@@ -16,7 +16,7 @@ from skep.domain.base import ServiceId, pairs, replace
 from skep.domain.claims import Claimant, read_routers, resolve_claims
 from skep.domain.ingress import APPLIED_PATH, PING
 from skep.domain.messages.endpoints import Endpoint, ServiceEndpoints
-from skep.domain.protection import iter_protected_over_https
+from skep.domain.protection import iter_protected_over_https, label_refusal
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import COMMON_REDIRECT, HTTP, HTTPS, NO_BACKEND, REFUSE, TO_HTTPS
 from skep.netproxy.core.addressing import Addressing
@@ -37,7 +37,6 @@ _SERVICES = "traefik.http.services."
 _PORT = ".loadbalancer.server.port"
 _OWN, _APPLIED, _RETRY, _PURGED = "skep", "skep-applied", "skep-retry", "skep-purged"
 _METRICS = "observability.metrics"
-_MATCHING_FIELDS = ("rule", "rulesyntax", "entrypoints", "tls")
 # Retry limit for a request that has not reached any task yet. Concurrent requests also advance the
 # load balancer, so a retry may pick the same task again.
 _ATTEMPTS = 10
@@ -173,10 +172,7 @@ def _guard_routers(services: Collection[dict[str, str]]) -> dict[str, str]:
         prefix, rank = f"{_ROUTERS}{router.name}", ranks[keys[router.name]]
         labels[f"{prefix}.priority"] = str(rank)
         if router.name in guarded:
-            fields = {field: labels.get(f"{prefix}.{field}") for field in _MATCHING_FIELDS}
-            fields |= {"priority": str(rank - 1), "middlewares": REFUSE, "service": NO_BACKEND}
-            fields[_METRICS] = "false"
-            guards |= {f"{prefix}-guard.{field}": text for field, text in fields.items() if text}
+            guards |= label_refusal(f"{router.name}-guard", router, labels, rank - 1)
     return guards
 
 

@@ -34,12 +34,15 @@ from skep.domain.public_ports import with_nodes
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Network, Service, Task
 from skep.domain.rows.positions import StatePosition
+from skep.domain.rows.releases import Release
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.endpoints.core.handovers import with_handovers
 from skep.manager.orchestration.endpoints.core.node_view import EndpointIndex, NodeNetworks
 from skep.manager.orchestration.endpoints.core.projection import ServiceContext, project_service
+from skep.manager.orchestration.endpoints.core.refusals import project_refusals
 from skep.manager.orchestration.endpoints.core.sleep import with_sleep
 from skep.manager.orchestration.endpoints.core.targets import with_served_targets
 from skep.manager.orchestration.mesh import read_mesh_mtu
@@ -117,7 +120,9 @@ class EndpointFeed:
         self._down_nodes = {row.id for row in view.all(Node) if row.state is NodeState.DOWN}
         self._mass_lost = {row.id for row in view.all(Node) if row.paces_replacements}
         self._predecessors = {row.id: row for row in view.all(Service) if row.handover}
-        self._services = _Entries((row.id, self._project(view, row)) for row in view.all(Service))
+        services = ((row.id, self._project(view, row)) for row in view.all(Service))
+        refusals = (self._project_refusals(view, row.id) for row in view.all(Stack))
+        self._services = _Entries((*services, *refusals))
         self._router_constraints = _list_router_constraints(view)
         self._nodes = _Entries((row.id, self._project_node(row)) for row in view.all(Node))
         self._networks = _Entries(
@@ -130,12 +135,15 @@ class EndpointFeed:
         """Apply one commit, and return whether any entry changed."""
         self.version = version
         services: dict[ServiceId, None] = {}
+        stacks: dict[str, None] = {}
         is_changed = False
         for change in changes:
             is_changed |= self._apply_change(view, change, services)
-        for service_id in services:
-            service = view.get(Service, service_id)
-            projected = None if service is None else self._project(view, service)
+            if isinstance(change.row, Service | Release) and change.row.stack_id:
+                stacks[change.row.stack_id] = None
+        entries = [(key, self._project(view, view.get(Service, key))) for key in services]
+        entries += (self._project_refusals(view, key) for key in stacks)
+        for service_id, projected in entries:
             if self._services.set(service_id, projected, version):
                 is_changed = True
                 self._index.set(service_id, projected)
@@ -215,7 +223,14 @@ class EndpointFeed:
         needs_router = any(are_met(constraints, node) for constraints in self._router_constraints)
         return project_node(node, needs_router=needs_router)
 
-    def _project(self, view: View, service: Service) -> ServiceEndpoints | None:
+    def _project_refusals(
+        self, view: View, stack_id: str
+    ) -> tuple[ServiceId, ServiceEndpoints | None]:
+        return ServiceId(stack_id), project_refusals(view, stack_id, self._predecessors.values())
+
+    def _project(self, view: View, service: Service | None) -> ServiceEndpoints | None:
+        if service is None:
+            return None
         projected = _project(view, service, self._down_nodes, self._mass_lost)
         if projected is None or not self._predecessors:
             return projected
