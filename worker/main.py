@@ -71,6 +71,7 @@ from skep.worker.adapters.pool import PoolReconciler
 from skep.worker.adapters.reboot import Rebooter, owns_machine, reboot_with_systemd
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.adapters.recorder import Recorder
+from skep.worker.adapters.reopening import keep_files_open
 from skep.worker.adapters.task_ops import Attacher, TaskOperations, Usages
 from skep.worker.adapters.watchdog import FencingWatchdogs
 from skep.worker.agent.actor import AgentConfig
@@ -277,8 +278,7 @@ async def _run(
     stalls = telemetry.watch_loop(env, STALLS_PERIOD_S)
     stop_on_signals(stop.set)
     agent.start()
-    if not config.shared_dir:
-        env.spawn("storage/pool", agent.run_once_confirmed(pool.run))
+    _start_storage(env, config, agent, pool, launcher)
     for name, work in (
         ("identity", credentials.watch(env)),
         ("identity/renewal", membership.renew(on_escalate)),
@@ -413,6 +413,15 @@ def _managers(disk: RealDisk, config: ConfigFile) -> tuple[str, ...]:
     """Return the last known manager addresses, followed by the configured addresses."""
     reported = manager_addresses.load(disk, ClusterId(config.cluster_id))
     return tuple(dict.fromkeys((*reported, *config.managers)))
+
+
+def _start_storage(
+    env: Env, config: ConfigFile, agent: Agent, pool: PoolReconciler, launcher: str
+) -> None:
+    """Maintain the built-in storage, unless the node has another shared file system."""
+    if not config.shared_dir:
+        env.spawn("storage/pool", agent.run_once_confirmed(pool.run))
+        env.spawn("storage/files", keep_files_open(env, Path(shared_directory(config)), launcher))
 
 
 def _create_confined(config: ConfigFile, directory: Path, launcher: str) -> ConfinedGluster | None:

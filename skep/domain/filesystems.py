@@ -45,6 +45,7 @@ class KernelMount(Record, frozen=True):
     type: str
     options: tuple[str, ...]
     """The options of the file system, rather than of this mount."""
+    id: str
 
 
 def parse_mounts(mountinfo: str) -> list[KernelMount]:
@@ -55,7 +56,8 @@ def parse_mounts(mountinfo: str) -> list[KernelMount]:
         if len(fields) > 5:
             root, point = (_OCTAL_ESCAPE.sub(_unescape, path) for path in fields[3:5])
             is_writable, options = "rw" in fields[5].split(","), tuple(filesystem[-1].split(","))
-            mounts.append(KernelMount(fields[2], root, point, is_writable, filesystem[0], options))
+            device, kind = fields[2], filesystem[0]
+            mounts.append(KernelMount(device, root, point, is_writable, kind, options, fields[0]))
     return mounts
 
 

@@ -139,6 +139,18 @@ class StorageMachine(DirectoryMachine):
                     return pid
         raise AssertionError(f"{name} is not running on {self.name}")
 
+    @contextlib.contextmanager
+    def disconnect(self) -> Iterator[None]:
+        """Disconnect the machine during a block."""
+        self._lab.cut(self.name)
+        yield
+        self._lab.cut(self.name, is_cut=False)
+
+    def spawn(self, *command: str) -> subprocess.Popen[str]:
+        """Start a command on this machine, with pipes for its input and output."""
+        pipe = subprocess.PIPE
+        return subprocess.Popen([*self._prefix, *command], stdin=pipe, stdout=pipe, text=True)
+
     def power_off(self) -> None:
         """Disconnect the machine and kill all of its processes."""
         self._lab.cut(self.name)

@@ -28,7 +28,7 @@ ALL_ACCESS = (1 << 15) - 1
 # Linux 5.19, 6.2 and 6.12. Before 5.19, Landlock does not allow moving a file to another directory.
 ABI_WITH_REFER, ABI_WITH_TRUNCATE, ABI_WITH_SCOPES = 2, 3, 6
 
-_OPEN_TREE, _MOVE_MOUNT = 428, 429
+_OPEN_TREE, _MOVE_MOUNT, _PIDFD_GETFD = 428, 429, 438
 _LANDLOCK_CREATE, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT = 444, 445, 446
 _LANDLOCK_VERSION, _RULE_PATH_BENEATH, _SCOPE_ABSTRACT_SOCKETS = 1, 1, 1
 _AT_FDCWD, _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH, _MNT_DETACH = -100, 1, 4, 2
@@ -78,6 +78,15 @@ def attach_mount(fd: int, target: str, flags: int) -> None:
     _check(_libc.syscall(_MOVE_MOUNT, *arguments), f"mount {target}")
     mount("none", target, PRIVATE_RECURSIVE)
     mount("none", target, REMOUNT | BIND | flags)
+
+
+def copy_descriptor(pid: int, fd: int) -> int:
+    """Return a new descriptor for a file that another process has open (pidfd_getfd(2))."""
+    process = os.pidfd_open(pid)
+    try:
+        return _check(_libc.syscall(_PIDFD_GETFD, process, fd, 0), "pidfd_getfd")
+    finally:
+        os.close(process)
 
 
 def pivot_root(root: str) -> None:

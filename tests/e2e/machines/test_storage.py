@@ -144,6 +144,49 @@ def test_an_unconfined_copy_is_sandboxed_when_its_machine_restarts(tmp_path: Pat
         check_daemon_restarts(machine)
 
 
+# Opens a file, and locks and unlocks it after a line of input.
+LOCKER = """
+import fcntl, sys
+with open(sys.argv[1], sys.argv[2]) as file:
+    print("open", flush=True)
+    input()
+    fcntl.lockf(file, fcntl.LOCK_EX)
+    fcntl.lockf(file, fcntl.LOCK_UN)
+    print("locked")
+"""
+
+
+def count_open(machine: StorageMachine, name: str) -> int:
+    """Return the number of descriptors that a machine's replica has for a file."""
+    count = 0
+    for path in Path(f"/proc/{machine.find_pid('glusterfsd')}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            count += path.samefile(machine.brick / name)
+    return count
+
+
+@pytest.mark.long
+def test_files_that_were_opened_without_one_replica_can_be_locked_without_another(
+    tmp_path: Path,
+) -> None:
+    with storage_cluster(tmp_path, 3) as (first, second, third), contextlib.ExitStack() as stack:
+        volumes = first.execute("sh", "-c", "echo /run/skep-shared/*/volumes").strip()
+        lockers = []
+        with second.disconnect():
+            for name, mode in (("shm", "a+"), ("shm", "a+"), ("lock", "w")):
+                # Like a task, it has a bind mount in a separate namespace.
+                script = f'mount --bind {volumes} /srv && exec "$@"'
+                command = ("python3", "-c", LOCKER, f"/srv/{name}", mode)
+                locker = first.spawn("unshare", "--mount", "sh", "-c", script, "sh", *command)
+                lockers.append(stack.enter_context(locker))
+                assert locker.stdout is not None
+                assert locker.stdout.readline() == "open\n"
+            assert (count_open(second, "shm"), count_open(third, "shm")) == (0, 2)
+        eventually(lambda: count_open(second, "shm") + count_open(second, "lock") == 3, 60.0)
+        with third.disconnect():
+            assert [locker.communicate("\n", READY_S)[0] for locker in lockers] == ["locked\n"] * 3
+
+
 def test_shared_volumes_on_built_in_storage(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     notes.mkdir()
