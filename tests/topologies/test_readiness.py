@@ -127,4 +127,7 @@ def test_readiness_ends_before_planned_interruptions(topology: Topology) -> None
     wait_for(NO_ROUTER, w1)
     w1.shell("kill -CONT $(pgrep -ox traefik)")
     m1.skep("ingress", "enable", "--program", TRAEFIK, "--node", "m1")
+    wait_for(READY, m1)
+    assert (check(w1), serves(topology, w1)) == (NO_ROUTER, False)
+    m1.skep("ingress", "disable")
     wait_for(READY, m1, w1)

@@ -199,7 +199,7 @@ class NodeEntry(Struct, frozen=True, kw_only=True):
     """Whether the node is a manager of a mesh, and may therefore become the relay."""
     is_drained: bool = False
     needs_router: bool = False
-    """Whether the node meets the ingress router's constraints, even if it has no such task yet."""
+    """Whether the cluster has an ingress router, even if this node does not run it."""
 
     @property
     def unique_addresses(self) -> tuple[str, ...]:

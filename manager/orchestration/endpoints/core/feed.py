@@ -28,7 +28,6 @@ from skep.domain.messages.endpoints import (
     project_network,
     project_node,
 )
-from skep.domain.options.constraints import are_met
 from skep.domain.options.templates import task_hostname
 from skep.domain.public_ports import with_nodes
 from skep.domain.rows.nodes import Node, NodeState
@@ -112,7 +111,7 @@ class EndpointFeed:
         self._down_nodes: set[NodeId] = set()
         self._mass_lost: set[NodeId] = set()
         self._predecessors: dict[ServiceId, Service] = {}
-        self._router_constraints: list[tuple[str, ...]] = []
+        self._needs_router = False
 
     def reset(self, view: View, version: int) -> None:
         """Rebuild the feed from `view`. Existing subscribers will receive the full state."""
@@ -123,7 +122,7 @@ class EndpointFeed:
         services = ((row.id, self._project(view, row)) for row in view.all(Service))
         refusals = (self._project_refusals(view, row.id) for row in view.all(Stack))
         self._services = _Entries((*services, *refusals))
-        self._router_constraints = _list_router_constraints(view)
+        self._needs_router = _is_ingress_enabled(view)
         self._nodes = _Entries((row.id, self._project_node(row)) for row in view.all(Node))
         self._networks = _Entries(
             (row.id, _project_network(view, row)) for row in view.all(Network)
@@ -213,15 +212,14 @@ class EndpointFeed:
         rows = (change.old, change.row)
         if not any(isinstance(row, Service) and is_router(row.spec) for row in rows):
             return False
-        before, self._router_constraints = self._router_constraints, _list_router_constraints(view)
+        before, self._needs_router = self._needs_router, _is_ingress_enabled(view)
         is_changed = False
-        for node in view.all(Node) if before != self._router_constraints else ():
+        for node in view.all(Node) if before != self._needs_router else ():
             is_changed |= self._nodes.set(node.id, self._project_node(node), self.version)
         return is_changed
 
     def _project_node(self, node: Node) -> NodeEntry | None:
-        needs_router = any(are_met(constraints, node) for constraints in self._router_constraints)
-        return project_node(node, needs_router=needs_router)
+        return project_node(node, needs_router=self._needs_router)
 
     def _project_refusals(
         self, view: View, stack_id: str
@@ -368,9 +366,8 @@ def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Ra
     return chunks
 
 
-def _list_router_constraints(view: View) -> list[tuple[str, ...]]:
-    routers = (row for row in view.all(Service) if is_router(row.spec) and not row.is_removing)
-    return [row.spec.task.placement.constraints for row in routers]
+def _is_ingress_enabled(view: View) -> bool:
+    return any(is_router(row.spec) and not row.is_removing for row in view.all(Service))
 
 
 def _project_network(view: View, network: Network) -> NetworkEntry | None:

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from skep.api import codec
+from skep.client.router_spec import Router, router_spec
 from skep.domain.base import NetworkId, NodeId, ServiceId, StackId, TaskId, replace
 from skep.domain.messages.endpoints import (
     Endpoint,
@@ -507,3 +508,21 @@ def test_stopping_leader_loses_its_name_when_its_node_goes_down() -> None:
     assert changed.leader_id is None
     manager.restart()
     assert manager.since(0)[0].services == (changed,)
+
+
+def test_a_node_that_the_router_avoids_needs_one_too() -> None:
+    """Otherwise it is ready, and takes the floating address although its port 80 is closed."""
+    manager, follower = Manager(), Follower()
+
+    def list_needs() -> list[bool]:
+        follower.apply(manager.since(follower.version))
+        return [entry.needs_router for entry in follower.nodes.values()]
+
+    manager.commit(node_at("n1", "10.0.0.1"), node_at("n2", "10.0.0.2"))
+    assert list_needs() == [False, False]
+    settings = Router("process", "traefik", constraints=("node.hostname==n1",))
+    router = replace(service("s2", "ingress"), spec=router_spec(settings, shares_machine=False))
+    manager.commit(router)
+    assert list_needs() == [True, True]
+    manager.commit(replace(router, is_removing=True))
+    assert list_needs() == [False, False]
