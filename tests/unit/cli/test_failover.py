@@ -26,7 +26,7 @@ from skep.domain.rows.pool import (
 )
 from skep.domain.spec.imagename import BUILTIN_REGISTRY
 from skep.manager.api.control.core import failover
-from tests.support.inprocess import Run
+from tests.support.inprocess import Exit, Run
 from tests.support.inprocess.checklist import check, describe_node, set_attributes
 from tests.support.inprocess.shell import Shell, succeed
 
@@ -38,6 +38,7 @@ def deploy(shell: Shell, *services: str, on: str = "w1", more: str = "") -> None
     """Deploy a stack while only one node accepts tasks, or all nodes if `on` is empty."""
     paused = [name for name in ("w1", "w2", "w3") if on and name != on]
     shell.cluster.agents.script(None, Run())
+    shell.cluster.agents.script("shop_migrate", Exit())
     for name in paused:
         succeed(shell, f"node update {name} --availability pause")
     text = "services:\n" + "".join(f"  {line}\n" for line in services) + more
@@ -92,6 +93,21 @@ def test_table_names_services_downtime_and_remedies(shell: Shell) -> None:
     assert check(shell, "failover") == (
         "failed: losing w1 stops shop_db until it returns (local data) ()"
     )
+
+
+def test_completed_job_stands_for_its_dependencies(shell: Shell) -> None:
+    """The replacement of "app" waits for "db", so it does not start after the node timeout."""
+    deploy(
+        shell,
+        "db: {command: db, volumes: ['data:/data']}",
+        "migrate: {command: migrate, restart: 'no', depends_on: [db]}",
+        "app: {command: app, depends_on: {migrate: {condition: service_completed_successfully}}}",
+        more="volumes: {data: }",
+    )
+    assert predict(shell, "w1") == {
+        "db": "manual 0 local-data",
+        "app": "manual 0 dependency shop_db",
+    }
 
 
 def test_check_allows_for_a_short_outage(shell: Shell) -> None:

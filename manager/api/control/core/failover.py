@@ -34,7 +34,6 @@ from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.pool import PING_TIMEOUT_S, POOL_ID, StoragePool
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.container import PullPolicy
-from skep.domain.spec.order import Condition
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import SHARED
@@ -336,7 +335,10 @@ class _Estimator:
     # -------------------------------------------------------------------------- dependencies
 
     def _add_dependents(self, direct: dict[str, _Outage]) -> dict[str, _Outage]:
-        """Give each service the worst outage of itself and of all that it depends on."""
+        """Give each service the worst outage of itself and of all that it depends on.
+
+        As in `boot_order`, a dependency that is not running, such as a job, stands for its own.
+        """
         outages: dict[str, _Outage] = {}
         for origin in sorted(direct, key=lambda name: _severity(direct[name]), reverse=True):
             if origin in outages:
@@ -344,14 +346,15 @@ class _Estimator:
             outage = outages[origin] = direct[origin]
             for name in (pending := [origin]):
                 self._spend(_ROW_STEPS * (1 + len(self._dependents.get(name, ()))))
+                detail = name if name in self._replicas else outages[name].detail
                 for dependent, cause in self._dependents.get(name, ()):
-                    if dependent in outages or dependent not in self._replicas:
+                    if dependent in outages:
                         continue
                     own = direct.get(dependent)
-                    inherited = outage._replace(cause=cause, detail=name)
+                    inherited = outage._replace(cause=cause, detail=detail)
                     outages[dependent] = _select_worst((own, inherited))
                     pending.append(dependent)
-        return outages
+        return {name: outage for name, outage in outages.items() if name in self._replicas}
 
     @functools.cached_property
     def _dependents(self) -> dict[str, list[tuple[str, OutageCause]]]:
@@ -359,7 +362,7 @@ class _Estimator:
         for stack in self._view.all(Stack):
             self._spend(1 + len(stack.spec.dependencies))
             for row in stack.spec.dependencies:
-                if row.is_required and row.condition is not Condition.COMPLETED:
+                if row.is_required:
                     edges.setdefault(row.on, []).append((row.service, OutageCause.DEPENDENCY))
         routers = [name for name, row in self._services.items() if is_router(row.spec)]
         for name, service in self._services.items():
