@@ -65,9 +65,9 @@ NEW_LEADER_S = 2.0 + PERIOD_S
 OUTLASTS_ELECTION_NS = 15 * SECOND_NS
 
 CAVEAT = (
-    "times exclude pulling images and starting tasks; Skep cannot know whether external storage "
-    "and registries stay up, whether an application tolerates losing a replica, or where DNS "
-    "points (see docs/guides/dns.md)"
+    "times exclude pulling images and starting tasks; jobs, sleeping services and the relay are "
+    "ignored; Skep cannot know whether external storage and registries stay up, whether an "
+    "application tolerates losing a replica, or where DNS points (see docs/guides/dns.md)"
 )
 REMEDIES = {
     OutageCause.NO_OTHER_REPLICA: "run replicas on several nodes; the wait is the node timeout",
