@@ -11,7 +11,7 @@ from skep.client.errors import ClientError, InvalidArgument, NotFound
 from skep.client.router_spec import Router, is_on_one_machine
 from skep.domain import ingress
 from skep.domain.address import SKEP_PORTS
-from skep.domain.base import Pairs, pairs
+from skep.domain.base import Pairs, lookup, pairs
 from skep.domain.port_access import merge_networks
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Service
@@ -23,6 +23,23 @@ ACME_DIRECTORIES = {
     "letsencrypt": "https://acme-v02.api.letsencrypt.org/directory",
     "letsencrypt-staging": "https://acme-staging-v02.api.letsencrypt.org/directory",
 }
+ACME_NAMES = {url: name for name, url in ACME_DIRECTORIES.items()}
+
+
+def list_options(router: Router) -> list[tuple[str, str]]:
+    """Return the flags and values of `skep ingress enable` for a router, except its program."""
+    server = lookup(router.labels, ingress.ACME_SERVER) or ""
+    options = (
+        ("--http-port", "" if router.http_port == 80 else str(router.http_port)),
+        ("--https-port", "" if router.https_port == 443 else str(router.https_port)),
+        ("--certificates", ACME_NAMES.get(server, server)),
+        ("--email", lookup(router.labels, ingress.ACME_EMAIL)),
+        ("--ca-file", lookup(router.labels, ingress.ACME_ROOT) and "ca.pem"),
+        *(("--constraint", constraint) for constraint in router.constraints),
+        *(("--trusted-proxy", network) for network in router.trusted_proxies),
+        *(("--set", f"{name}={value}") for name, value in router.settings),
+    )
+    return [(flag, value) for flag, value in options if value]
 
 
 def build_acme_labels(authority: str, email: str, root: str) -> Pairs:

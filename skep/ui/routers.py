@@ -19,7 +19,6 @@ from skep.ui.forms import Field
 from skep.ui.offers import Offer
 
 _NONE, _OTHER, _DEFAULT_CA = "none", "other", "letsencrypt"
-_CA_NAMES = {url: name for name, url in routers.ACME_DIRECTORIES.items()}
 
 
 async def offer_https(cluster: Cluster) -> Offer:
@@ -47,7 +46,7 @@ async def _read_values(cluster: Cluster, service: Service | None) -> dict[str, o
         router = routers.choose_default(await cluster.nodes.list())
     server = lookup(router.labels, ingress.ACME_SERVER)
     return {
-        "certificates": _CA_NAMES.get(server, _OTHER) if server else _NONE,
+        "certificates": routers.ACME_NAMES.get(server, _OTHER) if server else _NONE,
         "directory": server,
         "email": lookup(router.labels, ingress.ACME_EMAIL),
         "root": lookup(router.labels, ingress.ACME_ROOT),
@@ -121,19 +120,8 @@ def _parse_authority(params: Params) -> Pairs:
 
 
 def _format_command(router: Router) -> str:
-    server = lookup(router.labels, ingress.ACME_SERVER) or ""
-    flags = (
-        ("--image" if router.engine == DOCKER else "--program", router.program),
-        ("--http-port", "" if router.http_port == 80 else str(router.http_port)),
-        ("--https-port", "" if router.https_port == 443 else str(router.https_port)),
-        ("--certificates", _CA_NAMES.get(server, server)),
-        ("--email", lookup(router.labels, ingress.ACME_EMAIL)),
-        ("--ca-file", lookup(router.labels, ingress.ACME_ROOT) and "ca.pem"),
-        *(("--constraint", constraint) for constraint in router.constraints),
-        *(("--trusted-proxy", network) for network in router.trusted_proxies),
-        *(("--set", f"{name}={value}") for name, value in router.settings),
-    )
-    words = (word for flag, value in flags if value for word in (flag, value))
+    program = ("--image" if router.engine == DOCKER else "--program", router.program)
+    words = (word for option in (program, *routers.list_options(router)) for word in option)
     return shlex.join(("skep", "ingress", "enable", *words))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 import time
 from collections.abc import Iterable
@@ -25,7 +26,7 @@ from skep.cli.views.table import show
 from skep.client import Cluster, routers
 from skep.client.adapters.traefik import find_local_traefik
 from skep.client.hosts import HostRow, describe_certificate, list_hosts
-from skep.client.router_spec import Router, is_on_one_machine, router_spec
+from skep.client.router_spec import Router, is_on_one_machine, read_router, router_spec
 from skep.domain import ingress
 from skep.domain.base import Pairs, lookup
 from skep.domain.ingress import is_router
@@ -79,6 +80,8 @@ def enable(options: IngressEnableOptions) -> None:
         )
         spec = router_spec(router, shares_machine=is_on_one_machine(nodes))
         service = await routers.deploy_router(cluster, spec)
+        if existing:
+            _warn_about_reset(read_router(existing.spec), router)
         print(service.name, flush=True)
         if not options.detach:
             limits = await service_wait.compute_limits(cluster, options.timeout, [service.spec])
@@ -91,6 +94,13 @@ def enable(options: IngressEnableOptions) -> None:
             )
 
     session.run(options, script)
+
+
+def _warn_about_reset(old: Router, new: Router) -> None:
+    given = {flag for flag, _ in routers.list_options(new)}
+    omitted = (option for option in routers.list_options(old) if option[0] not in given)
+    if text := shlex.join(word for option in omitted for word in option):
+        output.warn(f"omitted options were reset; to keep them, run the command again with: {text}")
 
 
 def _validate(options: IngressEnableOptions) -> None:

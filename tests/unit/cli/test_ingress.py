@@ -168,6 +168,14 @@ def test_router_defaults_to_a_container_and_keeps_its_engine(
     assert enable("--certificates letsencrypt") == PROCESS
 
 
+def test_enable_names_the_options_that_it_resets(shell: Shell) -> None:
+    options = "--certificates letsencrypt --constraint node.role==worker --set accessLog=true"
+    for _ in range(2):
+        assert (shell.skep(f"ingress enable -d {options}"), shell.err) == (0, "")
+    assert shell.skep("ingress enable -d --trusted-proxy 127.0.0.1/32") == 0
+    assert f"to keep them, run the command again with: {options}\n" in shell.err
+
+
 @pytest.mark.slow
 def test_enable_waits_for_a_slow_pull(shell: Shell) -> None:
     cluster = shell.cluster
