@@ -146,7 +146,7 @@ class CertificateReconciler(Reconciler):
         settings = plan.settings_of(tables)
         if settings is None:
             return
-        await self.update_if_due(partial(plan.remove_obsolete, now_ns=now_ns))
+        await self.update_if_due(partial(plan.remove_obsolete, settings=settings, now_ns=now_ns))
         current_plan, domains = plan.plan(tables, settings, now_ns), plan.domains_by_subject(tables)
         if current_plan.next_at_ns is not None:
             self.requeue_after(key, (current_plan.next_at_ns - now_ns) / SECOND_NS)

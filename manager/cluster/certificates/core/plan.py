@@ -5,8 +5,8 @@ secret, which holds its certificate or the reason why it has none. The `NEXT_NS`
 of the next check or retry. A secret without that label is a user-provided certificate and is never
 modified.
 
-An `IngressDomain` is scheduled like a host with the name `ingress.domain_subject`. It replaces the
-orders for the hosts that it covers.
+An `IngressDomain` is scheduled like a host with the name `ingress.domain_subject`. The hosts that
+it covers order no first certificate, and renew an existing one only until the domain has its own.
 """
 
 from __future__ import annotations
@@ -39,8 +39,6 @@ MAX_RETRY_DELAY_NS = 12 * HOUR_NS
 CHECK_INTERVAL_NS = 6 * HOUR_NS
 # If the CA does not suggest a time, a certificate is renewed after this fraction of its lifetime.
 RENEWAL_FRACTION = 2 / 3
-# The router prefers a host's certificate to a wildcard, so it must be removed before it expires.
-SUPERSEDED_NS = 30 * 24 * HOUR_NS
 PROBLEM_LIMIT = 400
 # Let's Encrypt accepts 300 orders per account every three hours. Each deployer may use half of
 # them: an initial burst, then one order per period.
@@ -160,19 +158,23 @@ def _urgency(secret: Secret | None, settings: Settings, now_ns: int) -> tuple[in
     return max(0, expires_at_ns - now_ns), int(lookup(labels, ingress.FAILURES) or 0)
 
 
-def remove_obsolete(tx: Transaction, now_ns: int) -> None:
-    """Remove the secrets that are no longer renewed.
+def remove_obsolete(tx: Transaction, settings: Settings, now_ns: int) -> None:
+    """Remove the secrets that a domain has replaced, or that are unused and have expired.
 
-    A secret is retained until its certificate expires, because the service may be redeployed, or
-    until it would have been renewed, if a domain has a valid certificate for its host.
+    The router would prefer a host's certificate to the wildcard. An unused certificate is retained,
+    because the service may be redeployed.
     """
     hosts, secrets = list_orderable(tx), list(_by_host(tx.all(Secret)))
     domains = domains_by_subject(tx)
-    valid = {host for host, row in secrets if host in domains and _expires_at_ns(row) > now_ns}
+    issued = {
+        host
+        for host, row in secrets
+        if host in domains and is_current(row, settings) and _expires_at_ns(row) > now_ns
+    }
     for host, row in secrets:
-        if host not in hosts and not is_user_provided(row):
-            margin_ns = 0 if valid.isdisjoint(ingress.list_subjects(host)) else SUPERSEDED_NS
-            if _expires_at_ns(row) <= now_ns + margin_ns:
+        if host not in domains and not is_user_provided(row):
+            is_replaced = not issued.isdisjoint(ingress.list_subjects(host))
+            if is_replaced or (host not in hosts and _expires_at_ns(row) <= now_ns):
                 tx.remove(Secret, row.id)
 
 
@@ -191,13 +193,15 @@ def domains_by_subject(view: View) -> dict[str, IngressDomain]:
 
 
 def list_orderable(view: View) -> dict[str, str]:
-    """Return the domains and the hosts that no domain covers, mapped to their owners."""
+    """Return the domains and the hosts that need separate certificates, with their owners."""
     domains = dict.fromkeys(domains_by_subject(view), "")
-    return domains | {
+    certified = {host for host, row in _by_host(view.all(Secret)) if row.spec.data}
+    hosts = {
         host: owner
         for host, owner in host_owners(view).items()
-        if domains.keys().isdisjoint(ingress.list_subjects(host))
+        if host in certified or domains.keys().isdisjoint(ingress.list_subjects(host))
     }
+    return hosts | domains
 
 
 def host_owners(view: View) -> dict[str, str]:

@@ -46,6 +46,7 @@ class FakeAuthority:
         self.suggested_s: float | None = None
         self.diagnosis = ""
         self.running: list[IngressDomain] = []
+        self.is_dns_broken = False
 
     async def register(self, settings: Settings, account: bytes | None) -> bytes:
         await asyncio.sleep(0.1)
@@ -81,6 +82,8 @@ class FakeAuthority:
             await asyncio.sleep(DOMAIN_ORDER_S)
         finally:
             self.running.remove(domain)
+        if self.is_dns_broken:
+            raise Retryable("denied")
         if self.problems:
             raise Retryable(self.problems.pop(0))
         self.issued.append(f"*.{domain.id}")

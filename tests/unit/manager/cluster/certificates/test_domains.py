@@ -83,19 +83,31 @@ def test_covered_hosts_order_nothing_even_while_the_domain_is_pending() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("failures", "removed_day"), [(0, 61), (1000, 91)])
-def test_host_certificate_is_retained_until_it_is_superseded_or_expires(
-    failures: int, removed_day: int
-) -> None:
+def test_host_renews_its_certificate_while_the_domain_fails() -> None:
     async def body(harness: Harness) -> None:
         await harness.start(router(), shop("shop.a.org"))
-        harness.authority.problems = ["denied"] * failures
+        harness.authority.is_dns_broken = True
         await add(harness)
-        await asyncio.sleep((removed_day - 2) * DAY_S)
-        assert harness.secret("shop.a.org").spec.data
-        await asyncio.sleep(2 * DAY_S)
-        assert plan.find_secret(harness.store.tables, "shop.a.org") is None
-        assert harness.authority.issued[1:] == ([] if failures else ["*.a.org"] * 2)
+        await asyncio.sleep(61 * DAY_S)
+        assert harness.authority.issued == ["shop.a.org"] * 2
+
+    run_scenario(body)
+
+
+def test_host_certificate_is_removed_once_the_domain_has_one() -> None:
+    """The router prefers a host's certificate, even if it is from a previous CA."""
+
+    async def body(harness: Harness) -> None:
+        await harness.start(router(), shop("shop.a.org"))
+        for _ in range(2):
+            # The second time, the domain still has a certificate, but may be unable to renew it.
+            await add(harness)
+            await asyncio.sleep(10.0)
+            assert harness.secret("shop.a.org").spec.data
+            await asyncio.sleep(ORDERED_S)
+            assert plan.find_secret(harness.store.tables, "shop.a.org") is None
+            await remove(harness)
+            await asyncio.sleep(10.0)
 
     run_scenario(body)
 
