@@ -41,6 +41,8 @@ RETRY_NOW = "0"
 CHALLENGE = "skep.ingress.challenge"
 
 SERVICE_NAME = "ingress"
+# The name of the secret that holds the ACME account's key.
+ACCOUNT_SECRET = "ingress-account"
 # The label that 'skep ingress enable --node' sets on nodes.
 NODE_LABEL = "skep.ingress"
 # The name and port of the router's node-local health check entry point.
@@ -125,6 +127,14 @@ def list_subjects(host: str) -> tuple[str, ...]:
     """Return the `HOST` labels of the certificates that cover a host, most specific first."""
     parent = host.partition(".")[2]
     return host, f"*.{parent}", domain_subject(host), domain_subject(parent)
+
+
+def is_admin_only(secret: Secret) -> bool:
+    """Return whether a secret's key can impersonate a domain's hosts outside the cluster.
+
+    That is true of a domain's certificate, and of the account that has proven control of it.
+    """
+    return secret.name == ACCOUNT_SECRET or ",*." in (lookup(secret.spec.labels, HOST) or "")
 
 
 def challenge_of(secret: Secret) -> str | None:

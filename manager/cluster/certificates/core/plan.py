@@ -44,7 +44,6 @@ PROBLEM_LIMIT = 400
 # them: an initial burst, then one order per period.
 ORDER_BURST = 50
 ORDER_PERIOD_S = 108.0
-_ACCOUNT = "ingress-account"
 
 
 class Settings(NamedTuple):
@@ -360,7 +359,7 @@ def failure_labels(secret: Secret | None, settings: Settings, reason: str, now_n
 
 def find_account(view: View, settings: Settings) -> bytes | None:
     """Return the stored account for the configured CA, or None if there is none."""
-    row = view.named(Secret, _ACCOUNT)
+    row = view.named(Secret, ingress.ACCOUNT_SECRET)
     if row is None or lookup(row.spec.labels, ingress.ACME_SERVER) != settings.server:
         return None
     return row.spec.data
@@ -368,11 +367,11 @@ def find_account(view: View, settings: Settings) -> bytes | None:
 
 def store_account(tx: Transaction, secret_id: SecretId, settings: Settings, data: bytes) -> None:
     """Store the account for the configured CA, replacing any existing account."""
-    existing = tx.named(Secret, _ACCOUNT)
+    existing = tx.named(Secret, ingress.ACCOUNT_SECRET)
     if existing is not None:
         tx.remove(Secret, existing.id)
     labels = pairs({ingress.ACME_SERVER: settings.server})
-    spec = SecretSpec(name=_ACCOUNT, data=data, labels=labels)
+    spec = SecretSpec(name=ingress.ACCOUNT_SECRET, data=data, labels=labels)
     tx.create(Secret(id=secret_id, name=spec.name, spec=spec))
 
 

@@ -9,6 +9,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import TypeVar
 
+from skep.domain import ingress
 from skep.domain.claims import ALL_HOSTS, hosts_of, open_routes_of
 from skep.domain.members import find_slot_in_name
 from skep.domain.options.confinement import find_unsafe_mount
@@ -63,6 +64,8 @@ class Owners:
                 return row.name
             case GitSource() | StackKeys() | StackImages():
                 return row.id
+            case Secret() if ingress.is_admin_only(row):
+                return None
             case Config() | Secret() | Operation() | Volume():
                 return row.stack
             case BackupSeries() | Backup():

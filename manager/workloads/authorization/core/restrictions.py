@@ -152,7 +152,7 @@ def _list_used_objects(owners: Owners, service: Service) -> Iterator[tuple[str, 
     for kind, use in files_of(spec):
         file: Any = owners.before.get(kind, use.id) or owners.after.get(kind, use.id)
         if file is not None:
-            yield KINDS[kind], file.name, file.stack
+            yield KINDS[kind], file.name, owners.stack_of(file)
         elif kind is not Config:
             # Tasks that are stopping still have a secret that was removed.
             stack = own_stack if use.name.startswith(f"{own_stack}_") else ""

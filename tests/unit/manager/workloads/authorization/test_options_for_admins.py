@@ -9,6 +9,7 @@ import pytest
 from skep.domain.base import SECOND_NS, VolumeId, pairs, replace
 from skep.domain.messages.control import (
     DeployStackRequest,
+    RemoveRequest,
     RollbackServiceRequest,
     UpdateClusterRequest,
 )
@@ -26,7 +27,7 @@ from skep.domain.spec.service import (
     StackSpec,
     TaskSpec,
 )
-from skep.domain.spec.storage import ConfigSpec, Mount, MountKind, SecretSpec
+from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.errors import CallError
 from skep.manager.api.control.core.services import (
     rollback_service,
@@ -38,6 +39,7 @@ from skep.manager.workloads.authorization.core import permissions
 from skep.manager.workloads.nodes.core.cluster import update_cluster
 from skep.manager.workloads.resources.core.files import (
     create_secret,
+    remove_secret,
 )
 from skep.manager.workloads.resources.core.volumes import create_volume
 from tests.unit.manager.api.control.deployers import (
@@ -233,6 +235,29 @@ def test_ingress_certificate_requires_access_to_all_stacks() -> None:
     request = CreateSecretRequest(request_id="r", spec=secret, stack="shop")
     assert "has the label 'skep.ingress.host'" in world.expect_denied(create_secret, request)
     world.as_user(create_secret, request, EVERYWHERE)
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        SecretSpec(name="any", data=b"x", labels=(("skep.ingress.host", "a.org,*.a.org"),)),
+        SecretSpec(name="ingress-account", data=b"x"),
+    ],
+    ids=["certificate", "account"],
+)
+def test_keys_for_a_whole_domain_are_admin_only(secret: SecretSpec) -> None:
+    world, create = World(), CreateSecretRequest(request_id="r", spec=secret)
+    world.expect_denied(create_secret, create, EVERYWHERE)
+    world.transact(lambda tx: world.call(create_secret, tx, create))
+    mount = spec("shop_web", secrets=(FileReference(name=secret.name, target="key"),))
+    variable = spec("shop_web", env=(("KEY", f'{{{{secret "{secret.name}"}}}}'),))
+    for mutation, request in (
+        (update_service, update_request(mount)),
+        (update_service, update_request(variable)),
+        (deploy_stack, deployment("shop", mount)),
+        (remove_secret, RemoveRequest(request_id="r", ref=secret.name)),
+    ):
+        assert f"secret {secret.name!r}" in world.expect_denied(mutation, request, EVERYWHERE)
 
 
 def test_fields_of_other_specs_are_reviewed_as_safe() -> None:
