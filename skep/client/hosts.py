@@ -81,9 +81,15 @@ def list_hosts(services: Iterable[Service], secrets: Iterable[SecretView], now_s
         if lookup(secret.labels, ingress.DNS_PROVIDER)
     }
     notes += _describe_uncovered(secured, domains)
-    for domain in domains:
+    for domain in sorted(domains):
         users.setdefault(f"*.{domain}", [])
         secured.add(f"*.{domain}")
+        own, issued = map(certificates.get, (f"*.{domain}", ingress.domain_subject(domain)))
+        if own and issued and lookup(issued.labels, ingress.EXPIRES_NS):
+            notes.append(
+                f"*.{domain} has two certificates, and the router serves either; remove yours with "
+                f"'skep secret rm {own.name}'"
+            )
     rows = []
     conflicts = _route_conflicts(services)
     for name, hazards in find_deployed_hazards(services).items():

@@ -112,6 +112,22 @@ def test_host_certificate_is_removed_once_the_domain_has_one() -> None:
     run_scenario(body)
 
 
+def test_own_wildcard_certificate_next_to_a_domain_is_reported() -> None:
+    async def body(harness: Harness) -> None:
+        spec = SecretSpec(name="own", data=b"x", labels=((ingress.HOST, "*.a.org"),))
+        await harness.create(Secret(id=SecretId("own"), name=spec.name, spec=spec))
+        await harness.start(router())
+        await add(harness)
+        assert describe_hosts(harness)[1] == []
+        await asyncio.sleep(ORDERED_S)
+        assert describe_hosts(harness)[1] == [
+            "*.a.org has two certificates, and the router serves either; remove yours with "
+            "'skep secret rm own'"
+        ]
+
+    run_scenario(body)
+
+
 def test_failed_order_is_reported_and_retried_and_keeps_the_certificate() -> None:
     async def body(harness: Harness) -> None:
         await harness.start(router())
