@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import re
 import secrets
 import shutil
 import socket
@@ -63,7 +64,18 @@ class Knot:
             "POLLING_INTERVAL": "1",
             "SEQUENCE_INTERVAL": "1",
         }
-        return {f"RFC2136_{name}": value for name, value in (values | changes).items()}
+        prefix = find_provider()[1]
+        return {f"{prefix}_{name}": value for name, value in (values | changes).items()}
+
+
+def find_provider() -> tuple[str, str]:
+    """Return the installed lego's code for RFC 2136, and the prefix of its variables."""
+    for code in ("rfc2136", "dnsupdate"):
+        command, environment = ("lego", "dnshelp", "-c", code), os.environ | {"LEGO_PATH": "/"}
+        result = subprocess.run(command, env=environment, capture_output=True, text=True)
+        if match := re.search(r'"(\w+)_NAMESERVER"', result.stdout):
+            return code, match[1]
+    raise AssertionError("lego does not support RFC 2136")
 
 
 def new_key() -> str:
@@ -71,15 +83,15 @@ def new_key() -> str:
 
 
 @contextmanager
-def knot() -> Iterator[Knot]:
-    """Serve `ZONE`, in which no host has an address."""
+def knot(records: str = "") -> Iterator[Knot]:
+    """Serve `ZONE`, in which no host has an address, with further lines for its zone file."""
     address, key = f"127.53.{secrets.randbelow(256)}.{1 + secrets.randbelow(254)}", new_key()
     # The path of the control socket must be short.
     with tempfile.TemporaryDirectory(prefix="knot-") as name:
         config, hosts = Path(name, "knot.conf"), Path(name, "hosts")
         config.write_text(_CONFIG.format(directory=name, address=address, key=key, zone=ZONE))
         Path(name, "zone").write_text(
-            f"$TTL 1\n@ SOA ns admin 1 60 60 600 1\n@ NS ns\nns A {address}\n"
+            f"$TTL 1\n@ SOA ns admin 1 60 60 600 1\n@ NS ns\nns A {address}\n{records}"
         )
         hosts.write_text(f"{Path('/etc/hosts').read_text()}\n{address} {NAME_SERVER}\n")
         script = f'mount --bind {hosts} /etc/hosts && exec "$@"'

@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("skep", "manager", "worker", "netproxy")
 
 THIRD_PARTY = {
+    "manager/cluster/certificates/core/lego_output.py:_find_last_message",
     "manager/controllers/git/adapters/https.py:_connect",
     "manager/database/raft/adapters/engine_transport.py:_send_append",
     "netproxy/kernel/nft/adapters/nft.py:_list",

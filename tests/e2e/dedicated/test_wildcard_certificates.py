@@ -35,11 +35,11 @@ class Site:
     dns: knot.Knot
     directory: Path
 
-    def add_domain(self, *flags: str, **changes: str) -> str:
-        path = self.directory / "dns.env"
-        path.write_text("".join(f"{k}={v}\n" for k, v in self.dns.credentials(**changes).items()))
+    def add_domain(self, *flags: str, extra: str = "", **changes: str) -> str:
+        path, variables = self.directory / "dns.env", self.dns.credentials(**changes)
+        path.write_text("".join(f"{k}={v}\n" for k, v in variables.items()) + extra)
         return self.cluster.skep(
-            *("ingress", "domain", "add", knot.ZONE, "--provider", "rfc2136"),
+            *("ingress", "domain", "add", knot.ZONE, "--provider", knot.find_provider()[0]),
             *("--credentials", str(path), "--resolver", self.dns.address, *flags),
             within_s=ISSUED_S,
         )
@@ -75,9 +75,11 @@ class Site:
 
 
 @contextlib.contextmanager
-def start_site(directory: Path, managers: int, lifetime_s: int = 86400) -> Iterator[Site]:
+def start_site(
+    directory: Path, managers: int, lifetime_s: int = 86400, records: str = ""
+) -> Iterator[Site]:
     with (
-        knot.knot() as dns,
+        knot.knot(records) as dns,
         pebble.pebble(directory, "127.0.0.1", 80, lifetime_s, resolver=f"{dns.address}:53") as ca,
         local_cluster(
             directory / "home",
@@ -98,7 +100,7 @@ def start_site(directory: Path, managers: int, lifetime_s: int = 86400) -> Itera
 def test_failed_orders_name_their_cause_and_keep_the_certificate(tmp_path: Path) -> None:
     with start_site(tmp_path, managers=1) as site:
         cluster = site.cluster
-        assert "RFC2136_TYPO is not a variable of rfc2136" in site.fail_to_add_domain(TYPO="x")
+        assert "_TYPO is not a variable of" in site.fail_to_add_domain(TYPO="x")
         assert "lego does not know 'other'" in site.fail_to_add_domain("--provider", "other")
         assert not cluster.sdk.secrets.list()
 
@@ -110,7 +112,7 @@ def test_failed_orders_name_their_cause_and_keep_the_certificate(tmp_path: Path)
         # The CA would not ask for new records if lego had kept the authorizations.
         wrong_key = knot.new_key()
         error = site.fail_to_add_domain(TSIG_SECRET=wrong_key)
-        assert "rfc2136 did not create the DNS record; check the credentials" in error
+        assert "did not create the DNS record; check the credentials" in error
         rows = cluster.rows("ingress", "ls")
         assert [row["host"] for row in rows] == ["*.example.org", *HOSTS]
         assert all(row["certificate_expires"] and "credentials" in row["problem"] for row in rows)

@@ -84,7 +84,9 @@ async def obtain_chain(
     run = ("run", "--always-deactivate-authorizations=true")
     # lego 5 would also wait for recursive resolvers, which cache the absence of the record.
     is_lego_5 = _LEGO_5_FLAG in await _read_help()
-    arguments = (*run, *options, _LEGO_5_FLAG) if is_lego_5 else (*options, *run)
+    arguments = (
+        ("--log.format=json", *run, *options, _LEGO_5_FLAG) if is_lego_5 else (*options, *run)
+    )
     try:
         with tempfile.TemporaryDirectory(prefix="skep-lego-") as private:
             scratch, root = Path(private, "lego"), Path(private, "root.pem")

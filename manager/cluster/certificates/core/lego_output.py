@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import contextlib
+import json
 import re
 from urllib.parse import quote, quote_plus
 
@@ -14,8 +16,8 @@ _CAUSES = (
     ("credentials information are missing", "the credentials for {} are incomplete"),
     (
         "could not find (the start of authority|zone)|could not determine (the zone|authoritative)"
-        "|unexpected response code '",
-        "cannot find the domain's DNS zone; check the domain and --resolver",
+        "|unexpected response (code|for) '",
+        "cannot find the domain's DNS zone; check the domain, its CNAME records and --resolver",
     ),
     ("error presenting token.*(dial tcp|i/o timeout|connection refused)", "cannot reach {}"),
     ("error presenting token", "{} did not create the DNS record; check the credentials"),
@@ -25,8 +27,10 @@ _CAUSES = (
 _TIME = r"\d{4}[/-]\d\d[/-]\d\d[ T][\d:.]+\S* "
 _BOILERPLATE = re.compile(
     r"Could not obtain certificates:|(error: )?one or more domains had a problem:"
-    r"|\[[a-z0-9*.-]+\] |acme: error presenting token: "
+    r"|\[[a-z0-9*.-]+\] |acme: error presenting token: |error presenting token \(\S+\): "
 )
+# lego 5 lists the failed names on one line, as "[NAME: dns01: PROBLEM] [NAME: dns01: PROBLEM]".
+_FIRST_PROBLEM = re.compile(r"had a problem: \[\S+: (?:dns01: )?(.*?)\](?: \[\S+: |$)", re.DOTALL)
 # Providers put tokens and signatures into URLs, which Go's errors quote.
 _URL_SECRETS = re.compile(r"(?<=://)[^/\s@]+@|\?[^\s\"]+")
 _SETTINGS = ("_TIMEOUT", "_INTERVAL", "_TTL")
@@ -36,13 +40,21 @@ _DISTINCTIVE_LENGTH = 8
 
 def describe_failure(output: str, domain: IngressDomain) -> str:
     """Return the cause of a failure, followed by lego's last message without any credentials."""
-    last = re.split(f"(?m)^{_TIME}", output)[-1]
+    last = _find_last_message(output)
     causes = (cause for pattern, cause in _CAUSES if re.search(pattern, last))
     cause = next(causes, "lego failed").format(domain.provider)
     # The domain and its wildcard usually fail with the same line.
     lines = dict.fromkeys(_BOILERPLATE.sub("", _redact(last, domain)).splitlines())
     detail = " ".join(" ".join(lines).split())
     return f"{cause}: {detail}" if detail else cause
+
+
+def _find_last_message(output: str) -> str:
+    """Return the error in the JSON log of lego 5, or else the last entry in a text log."""
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        error = str(json.loads(output.splitlines()[-1])["error"])
+        return match[1] if (match := _FIRST_PROBLEM.search(error)) else error
+    return re.split(f"(?m)^{_TIME}", output)[-1]
 
 
 def _redact(text: str, domain: IngressDomain) -> str:

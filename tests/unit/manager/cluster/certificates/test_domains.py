@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
@@ -272,3 +273,25 @@ def test_failure_has_its_cause_but_no_credentials(detail: str, expected: str) ->
     assert describe_failure(output, domain) == (
         f"desec did not create the DNS record; check the credentials: {expected}"
     )
+
+
+@pytest.mark.parametrize(
+    ("detail", "cause"),
+    [
+        (f"invalid token {TOKEN}", "desec did not create the DNS record; check the credentials"),
+        (
+            "unexpected response for 'b.net.' [code=REFUSED]",
+            "cannot find the domain's DNS zone; check the domain, its CNAME records and --resolver",
+        ),
+    ],
+)
+def test_failure_of_lego_5_has_its_cause_once(detail: str, cause: str) -> None:
+    problems = (
+        f"[{host}: dns01: error presenting token ({host}): {detail}]"
+        for host in ("*.a.org", "a.org")
+    )
+    error = f"obtain certificate: resolver: one or more domains had a problem: {' '.join(problems)}"
+    records = ({"level": "INFO", "msg": TOKEN}, {"level": "ERROR", "msg": "Error", "error": error})
+    output = "".join(f"{json.dumps(record)}\n" for record in records)
+    domain = IngressDomain(id="a.org", provider="desec", credentials=REQUEST.credentials)
+    assert describe_failure(output, domain) == f"{cause}: {detail.replace(TOKEN, '$DESEC_TOKEN')}"
