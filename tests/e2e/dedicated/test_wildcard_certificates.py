@@ -146,6 +146,13 @@ def test_failed_orders_name_their_cause_and_keep_the_certificate(tmp_path: Path)
         assert site.served()
 
 
+def test_domain_with_a_wildcard_cname_record(tmp_path: Path) -> None:
+    with start_site(tmp_path, managers=1, records="* CNAME home.example.net.\n") as site:
+        assert "check the domain, its CNAME records" in site.fail_to_add_domain()
+        site.add_domain(extra="LEGO_DISABLE_CNAME_SUPPORT=true")
+        eventually(site.served, ISSUED_S, "the certificate")
+
+
 def test_next_leader_restarts_the_order_and_renews_the_certificate(tmp_path: Path) -> None:
     with start_site(tmp_path, managers=3, lifetime_s=SHORT_LIFETIME_S) as site:
         cluster = site.cluster

@@ -35,6 +35,8 @@ _ACCOUNT = "skep@localhost"
 # lego 4 creates its data directory even to print help, unless it exists.
 _HELP = {"LEGO_PATH": "/"}
 _LEGO_5_FLAG = "--dns.propagation.disable-rns"
+# Without this, lego follows a wildcard CNAME record, and tries to change the zone of its target.
+_CNAME_VARIABLE = "LEGO_DISABLE_CNAME_SUPPORT"
 
 
 def find_lego() -> str | None:
@@ -56,7 +58,7 @@ async def check_provider(request: AddDomainRequest) -> None:
     if code != 0:
         message = f"provider: lego does not know {request.provider!r}; see 'lego dnshelp'"
         raise Rejected(message, field="provider")
-    known = set(re.findall(r'- "(\w+)":', text))
+    known = {_CNAME_VARIABLE, *re.findall(r'- "(\w+)":', text)}
     if unknown := sorted(dict(request.credentials).keys() - known):
         raise Rejected(
             f"credentials: {unknown[0]} is not a variable of {request.provider}; see "
