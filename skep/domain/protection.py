@@ -123,14 +123,15 @@ def iter_protected_over_https(claimants: Collection[Claimant]) -> Iterator[Route
                 yield router
 
 
-def refuse_protected(specs: Iterable[ServiceSpec]) -> Pairs:
-    """Return the labels of routers that refuse all requests for the services' protected routes.
+def refuse_protected(services: Iterable[Pairs]) -> Pairs:
+    """Return the labels of routers that refuse all requests for the protected routes of services.
 
-    A middleware that a service does not define itself counts as protection.
+    Each service is given by the labels of its `Routing`. A middleware that it does not define
+    itself counts as protection.
     """
     result: dict[str, str] = {}
-    for index, spec in enumerate(specs):
-        claimant = Claimant(ServiceId(""), spec.name, "", routing_of(spec).labels)
+    for index, own in enumerate(services):
+        claimant = Claimant(ServiceId(""), "", "", own)
         resolver, labels = _Resolver((claimant,)), dict(claimant.labels)
         for router in read_routers(claimant.labels):
             if resolver.find_protection(claimant, router):

@@ -36,6 +36,7 @@ from skep.domain.spec.service import (
 )
 from skep.errors import CallError
 from skep.explain.handovers import describe_handover
+from skep.manager.api.control.core.lifecycle import take_down_stack
 from skep.manager.database.store.core.command import Change
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.manager.orchestration.services.listening import find_policy, record_listening
@@ -50,6 +51,7 @@ from tests.trace.support.stacks import (
     after,
     crash,
     exists,
+    request,
     roll_back,
     run,
     service,
@@ -729,6 +731,35 @@ def test_a_protected_route_is_refused_from_the_removal_of_its_service_until_the_
     assert Client(stage, old).seen[old] == expected[1:2]
     finish(stage)
     assert client.seen[old] == expected
+
+
+@pytest.mark.parametrize("down", [(), ("admin",), None], ids=["stack", "service", "first"])
+def test_a_protected_route_is_refused_while_its_service_waits_and_starts(
+    stage: Stage, down: tuple[str, ...] | None
+) -> None:
+    """A repeated deploy finds "web" serving the host, and withholds the route of "admin"."""
+    rule, edge = f"{HOST} && PathPrefix(`/admin`)", after("admin", "db", Condition.HEALTHY)
+    services = app("web", routes=(ROUTE,)), protect(app("admin"), rule)
+    start(stage, [], app("db"), *(() if down is None else services))
+    if down is not None:
+        request(stage, take_down_stack, *down)
+        run(stage, 6)
+    client = Client(stage, rule)
+    for stalled in ("db", "admin"):
+        deploy(stage, *services, app("db", 2), dependencies=(edge,))
+        run(stage, 6, stalled=(stalled,))
+    finish(stage)
+    assert client.seen[rule] == ["nothing", REFUSED, "admin"]
+
+
+def test_no_route_is_refused_on_a_host_that_another_stack_may_claim(stage: Stage) -> None:
+    rule = "Host(`new.example.com`) && PathPrefix(`/admin`)"
+    web = app("web", routes=(ROUTE,))
+    client = start(stage, [rule], web, app("db"))
+    edge = after("admin", "db", Condition.HEALTHY)
+    deploy(stage, web, protect(app("admin"), rule), app("db", 2), dependencies=(edge,))
+    run(stage, 6, stalled=("db",))
+    assert client.seen[rule] == ["nothing"]
 
 
 @pytest.mark.parametrize("is_watched", [False, True], ids=["rollout", "watch"])

@@ -1,21 +1,25 @@
-"""Refuses the requests for protected routes that a release has left without a service.
+"""Refuses the requests for protected routes that no service serves during a release.
 
-A handover with downtime removes a service before the release ends, and its rollback recreates the
-service later. In between, a broader route would get these requests, without the protection.
+A service may be waiting for a dependency or a handover, or have been replaced with downtime. A
+broader route of its stack would then get these requests, without the protection. A route that a
+release adds for a host that was being served is not refused, because that would be downtime.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import functools
+from collections.abc import Collection, Iterator, Set
 
-from skep.domain.base import ServiceId
-from skep.domain.claims import drop_requests
+from skep.domain.base import Pairs, ServiceId
+from skep.domain.claims import ALL_HOSTS, drop_requests, host_of, list_requests, read_routers
 from skep.domain.exposure import find_served
 from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.protection import refuse_protected
 from skep.domain.rows.objects import Service
-from skep.domain.rows.releases import ReleaseKind
+from skep.domain.rows.releases import Release, ReleaseKind
 from skep.domain.rows.stacks import Stack
+from skep.domain.spec.routing import routing_of
+from skep.domain.spec.rules import key_of
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.tables import View
 
@@ -30,12 +34,17 @@ def project_refusals(
 
     `predecessors` must include all services of the stack that have a handover.
     """
-    labels = refuse_protected(_list_absent(view, stack_id))
-    if not labels or (stack := view.get(Stack, stack_id)) is None:
+    stack = view.get(Stack, stack_id)
+    if stack is None or not (lacking := list(_list_lacking(view, stack, predecessors))):
         return None
     rows = (row for row in view.all(Service) if row.stack_id == stack_id and not row.is_removing)
     served = {key for row in rows for key in find_served(row, predecessors).requests}
-    if not (labels := drop_requests(labels, served)):
+    hosts, due = set(map(host_of, served)), []
+    for labels, keys in lacking:
+        # Another stack may claim a host that this one does not serve.
+        if refused := {key for key in keys - served if _is_among(host_of(key), hosts)}:
+            due.append(drop_requests(labels, set(list_requests(labels)) - refused))
+    if not (labels := refuse_protected(due)):
         return None
     return ServiceEndpoints(
         service_id=ServiceId(stack_id),
@@ -47,11 +56,45 @@ def project_refusals(
     )
 
 
-def _list_absent(view: View, stack_id: str) -> Iterator[ServiceSpec]:
-    """Yield the committed specs of the services that do not exist during an open release."""
-    for release in (row for row in view.releases_of(stack_id) if row.is_open):
+def _is_among(host: str, hosts: Set[str]) -> bool:
+    return host in hosts or ALL_HOSTS in hosts or (host == ALL_HOSTS and bool(hosts))
+
+
+def _list_lacking(
+    view: View, stack: Stack, predecessors: Collection[Service]
+) -> Iterator[tuple[Pairs, set[str]]]:
+    """Yield the routes that should be in effect, and that their service does not serve.
+
+    Each item has a service's labels, and the keys of the requests.
+    """
+    for release in (row for row in view.releases_of(stack.id) if row.is_open):
+        list_hosts = functools.cache(functools.partial(_list_earlier_hosts, stack, release))
         for change in release.changes:
-            spec = change.after if release.kind is ReleaseKind.ROLLBACK else change.before
-            service = view.named(Service, change.name)
-            if spec is not None and (service is None or service.is_removing):
-                yield spec
+            target = _read_labels(change.after)
+            is_rollback = release.kind is ReleaseKind.ROLLBACK
+            committed = target if is_rollback else _read_labels(change.before)
+            missing, service = _list_guarded(target), view.named(Service, change.name)
+            if service is None or service.is_removing or service.stack_id != stack.id:
+                if keys := _list_guarded(committed):
+                    yield committed, keys
+            elif missing:
+                missing.difference_update(find_served(service, predecessors).requests)
+            added = missing.difference(list_requests(committed)) if missing else ()
+            if keys := missing - {key for key in added if _is_among(host_of(key), list_hosts())}:
+                yield target, keys
+
+
+def _list_guarded(labels: Pairs) -> set[str]:
+    routers = (router for router in read_routers(labels) if router.is_guarded)
+    return {key_of(requests) for router in routers for requests in router.requests}
+
+
+def _list_earlier_hosts(stack: Stack, release: Release) -> set[str]:
+    """Return the hosts that a stack served before a release."""
+    specs: dict[str, ServiceSpec | None] = {spec.name: spec for spec in stack.spec.services}
+    specs |= {change.name: change.before if change.revision else None for change in release.changes}
+    return {host_of(key) for spec in specs.values() for key in list_requests(_read_labels(spec))}
+
+
+def _read_labels(spec: ServiceSpec | None) -> Pairs:
+    return () if spec is None else routing_of(spec).labels
