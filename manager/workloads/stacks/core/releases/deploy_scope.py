@@ -147,8 +147,10 @@ def plan_undo(view: View, stack: Stack) -> DeployScope:
             f"keep, or undo the other changes too: {rollback_command(stack.name, target)}"
         )
     names = frozenset(name for release in restoration.releases for name in release.list_names())
-    # A service that a user has removed since stays removed.
+    # A service that a user has removed since stays removed, unlike one that was yet to be created.
     removed = {spec.name for spec in stack.spec.services if not view.named(Service, spec.name)}
+    for release in (row for row in restoration.releases if row.is_open):
+        removed -= {change.name for change in release.status.services if change.is_waiting}
     return DeployScope(
         spec=restoration.spec,
         is_checked=restoration.is_checked,
