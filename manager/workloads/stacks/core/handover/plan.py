@@ -10,9 +10,10 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, S
 
 from skep.domain.base import replace
 from skep.domain.checks.service import ports_overlap
-from skep.domain.claims import ALL_HOSTS, host_of, read_routers
+from skep.domain.claims import ALL_HOSTS, host_of, list_requests, read_routers
 from skep.domain.exposure import combine, find_served, get_declared, list_takers, subtract
 from skep.domain.groups import find_groups
+from skep.domain.protection import refuse_protected
 from skep.domain.rows.handovers import Exposure, PlannedHandover, ServiceHandover, Successor
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -113,6 +114,18 @@ def find_taker(old: ServiceSpec, new: ServiceSpec, changes: Iterable[SpecChange]
             get_declared(s) if s else Exposure() for s in (change.before, change.after)
         )
         if not _select(subtract(after, before), lost).is_empty:
+            return change.name
+    return ""
+
+
+def find_protector(spec: ServiceSpec, changes: Iterable[SpecChange]) -> str:
+    """Return a service whose change adds a protected route for one of the hosts of `spec`."""
+    for change in changes:
+        after = [routing_of(change.after).labels] if change.after else []
+        added = Exposure(requests=list_requests(refuse_protected(after)))
+        if change.before and change.revision:
+            added = subtract(added, get_declared(change.before))
+        if not _select(added, get_declared(spec)).is_empty:
             return change.name
     return ""
 

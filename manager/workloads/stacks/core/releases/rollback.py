@@ -176,6 +176,8 @@ class _Rollback:
             old, new = earlier[row.name], self._targets[row.name].spec
             if old and (taker := handover_plan.find_taker(old, new, self._changes)):
                 return f"{taker} takes over traffic from {row.name}"
+            if protector := handover_plan.find_protector(new, self._changes):
+                return f"{protector} has a new route that protects a host of {row.name}"
             change = SpecChange(name=row.name, before=self._targets[row.name].spec, after=row.spec)
             if rival := undo.find_rival(tx, self._stack, (change,)):
                 return rival
