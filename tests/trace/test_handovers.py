@@ -752,6 +752,45 @@ def test_a_protected_route_is_refused_while_its_service_waits_and_starts(
     assert client.seen[rule] == ["nothing", REFUSED, "admin"]
 
 
+def test_a_rollback_creates_the_service_that_a_failed_up_has_left_waiting(stage: Stage) -> None:
+    rule, edge = f"{HOST} && PathPrefix(`/admin`)", after("admin", "db", Condition.HEALTHY)
+    services = app("web", routes=(ROUTE,)), protect(app("admin"), rule)
+    start(stage, [], *services, app("db"))
+    request(stage, take_down_stack)
+    run(stage, 6)
+    client = Client(stage, rule)
+    deploy(stage, *services, app("db", CRASHING), dependencies=(edge,))
+    run(stage, 6)
+    stage.advance(400)
+    run(stage, 4)
+    assert stack_update(stage).state is UpdateState.PAUSED
+    stage.deploy(stage.stack().spec, undo_from=stage.stack().revision, prune=True, rollback=True)
+    finish(stage)
+    assert client.seen[rule] == ["nothing", REFUSED, "admin"]
+
+
+def test_a_partial_rollback_does_not_remove_the_protection_of_a_retained_service(
+    stage: Stage,
+) -> None:
+    """Only the new version of "web", which stays because of its data, may have that path."""
+    rule = f"{HOST} && PathPrefix(`/admin`)"
+    first, second = (app("web", version, routes=(ROUTE,), mounts=(DATA,)) for version in (1, 2))
+    client = start(stage, [rule], first, app("other"))
+    deploy(stage, second, protect(app("admin"), rule), app("other", CRASHING))
+    run(stage, 16, stalled=("other",))
+    run(stage)
+    assert (stack_update(stage).state, client.seen[rule][-1]) == (UpdateState.PAUSED, "admin")
+    assert "admin has a new route that protects a host of web" in stack_update(stage).message
+
+
+def test_a_route_that_is_added_to_the_host_of_an_orphan_is_not_refused(stage: Stage) -> None:
+    rule, edge = f"{HOST} && PathPrefix(`/admin`)", after("admin", "db", Condition.HEALTHY)
+    client = start(stage, [rule], app("web", routes=(ROUTE,)), app("db"))
+    deploy(stage, protect(app("admin"), rule), app("db", 2), dependencies=(edge,), prune=False)
+    run(stage, 6, stalled=("db",))
+    assert client.seen[rule] == ["nothing"]
+
+
 def test_no_route_is_refused_on_a_host_that_another_stack_may_claim(stage: Stage) -> None:
     rule = "Host(`new.example.com`) && PathPrefix(`/admin`)"
     web = app("web", routes=(ROUTE,))

@@ -67,7 +67,9 @@ def _list_lacking(
 
     Each item has a service's labels, and the keys of the requests.
     """
-    for release in (row for row in view.releases_of(stack.id) if row.is_open):
+    # Every manager must list them in the same order, which determines the names of the routers.
+    releases = sorted(view.releases_of(stack.id), key=lambda row: row.id)
+    for release in (row for row in releases if row.is_open):
         list_hosts = functools.cache(functools.partial(_list_earlier_hosts, stack, release))
         for change in release.changes:
             target = _read_labels(change.after)
@@ -91,7 +93,8 @@ def _list_guarded(labels: Pairs) -> set[str]:
 
 def _list_earlier_hosts(stack: Stack, release: Release) -> set[str]:
     """Return the hosts that a stack served before a release."""
-    specs: dict[str, ServiceSpec | None] = {spec.name: spec for spec in stack.spec.services}
+    orphans = release.settings.services if release.settings else ()
+    specs: dict[str, ServiceSpec | None] = {s.name: s for s in (*orphans, *stack.spec.services)}
     specs |= {change.name: change.before if change.revision else None for change in release.changes}
     return {host_of(key) for spec in specs.values() for key in list_requests(_read_labels(spec))}
 
