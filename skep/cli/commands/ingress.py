@@ -97,8 +97,14 @@ def enable(options: IngressEnableOptions) -> None:
 
 
 def _warn_about_reset(old: Router, new: Router) -> None:
-    given = {flag for flag, _ in routers.list_options(new)}
-    omitted = (option for option in routers.list_options(old) if option[0] not in given)
+    def identify(flag: str, value: str) -> tuple[str, str]:
+        """Return what a new option must repeat to replace this one."""
+        if flag == "--set":
+            return flag, value.partition("=")[0]
+        return flag, value if flag in ("--constraint", "--trusted-proxy") else ""
+
+    given = {identify(*option) for option in routers.list_options(new)}
+    omitted = (option for option in routers.list_options(old) if identify(*option) not in given)
     if text := shlex.join(word for option in omitted for word in option):
         output.warn(f"omitted options were reset; to keep them, run the command again with: {text}")
 

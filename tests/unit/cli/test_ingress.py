@@ -30,7 +30,7 @@ from skep.domain.spec.service import (
     TaskSpec,
 )
 from tests.support.inprocess import Hold, Reject, Run
-from tests.support.inprocess.shell import Shell
+from tests.support.inprocess.shell import Shell, succeed
 from tests.unit.manager.build import node
 
 YEAR_2027_NS = 1_798_761_600 * 10**9
@@ -174,6 +174,15 @@ def test_enable_names_the_options_that_it_resets(shell: Shell) -> None:
         assert (shell.skep(f"ingress enable -d {options}"), shell.err) == (0, "")
     assert shell.skep("ingress enable -d --trusted-proxy 127.0.0.1/32") == 0
     assert f"to keep them, run the command again with: {options}\n" in shell.err
+
+
+def test_enable_names_each_omitted_value_of_a_repeatable_option(shell: Shell) -> None:
+    acme = "--certificates letsencrypt"
+    omitted = "--constraint node.labels.edge==true --trusted-proxy 10.0.0.0/8 --set accessLog=true"
+    succeed(shell, f"ingress enable -d --email a@a.org {acme} {omitted} --set log.level=DEBUG")
+    others = "--constraint node.role==worker --trusted-proxy 127.0.0.1/32 --set log.level=INFO"
+    succeed(shell, f"ingress enable -d --email b@a.org {acme} {others}")
+    assert f"to keep them, run the command again with: {omitted}\n" in shell.err
 
 
 @pytest.mark.slow
