@@ -769,18 +769,37 @@ def test_a_rollback_creates_the_service_that_a_failed_up_has_left_waiting(stage:
     assert client.seen[rule] == ["nothing", REFUSED, "admin"]
 
 
-def test_a_partial_rollback_does_not_remove_the_protection_of_a_retained_service(
-    stage: Stage,
+@pytest.mark.parametrize("retained", ["web", "admin"])
+def test_a_partial_rollback_does_not_separate_a_host_from_its_protection(
+    stage: Stage, retained: str
 ) -> None:
-    """Only the new version of "web", which stays because of its data, may have that path."""
-    rule = f"{HOST} && PathPrefix(`/admin`)"
-    first, second = (app("web", version, routes=(ROUTE,), mounts=(DATA,)) for version in (1, 2))
-    client = start(stage, [rule], first, app("other"))
-    deploy(stage, second, protect(app("admin"), rule), app("other", CRASHING))
+    """One service would stay on the new host because of its data, and the other would return."""
+
+    def list_services(version: int) -> list[ServiceSpec]:
+        host = f"v{version}.example.com"
+        mounts = {name: (DATA,) if name == retained else () for name in ("web", "admin")}
+        web = app("web", version, routes=(HttpRoute(host=host),), mounts=mounts["web"])
+        admin = app("admin", version, mounts=mounts["admin"])
+        return [web, protect(admin, f"Host(`{host}`) && PathPrefix(`/admin`)")]
+
+    start(stage, [], *list_services(1), app("other"))
+    deploy(stage, *list_services(2), app("other", CRASHING))
     run(stage, 16, stalled=("other",))
     run(stage)
-    assert (stack_update(stage).state, client.seen[rule][-1]) == (UpdateState.PAUSED, "admin")
-    assert "admin has a new route that protects a host of web" in stack_update(stage).message
+    assert stack_update(stage).state is UpdateState.PAUSED
+    assert "a host would lose a protected route of admin" in stack_update(stage).message
+
+
+def test_a_service_that_is_renamed_while_it_is_down_has_its_route_refused(stage: Stage) -> None:
+    rule, edge = f"{HOST} && PathPrefix(`/admin`)", after("back", "db", Condition.HEALTHY)
+    web, admin = app("web", routes=(ROUTE,)), protect(app("admin"), rule)
+    start(stage, [], web, admin)
+    request(stage, take_down_stack)
+    run(stage, 6)
+    client = Client(stage, rule)
+    deploy(stage, web, replace(admin, name="back"), app("db"), dependencies=(edge,), prune=False)
+    run(stage, 6, stalled=("db",))
+    assert client.seen[rule] == ["nothing", REFUSED]
 
 
 def test_a_route_that_is_added_to_the_host_of_an_orphan_is_not_refused(stage: Stage) -> None:

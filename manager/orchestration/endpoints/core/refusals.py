@@ -70,7 +70,7 @@ def _list_lacking(
     # Every manager must list them in the same order, which determines the names of the routers.
     releases = sorted(view.releases_of(stack.id), key=lambda row: row.id)
     for release in (row for row in releases if row.is_open):
-        list_hosts = functools.cache(functools.partial(_list_earlier_hosts, stack, release))
+        list_hosts = functools.cache(functools.partial(_list_earlier_hosts, view, stack, release))
         for change in release.changes:
             target = _read_labels(change.after)
             is_rollback = release.kind is ReleaseKind.ROLLBACK
@@ -91,9 +91,10 @@ def _list_guarded(labels: Pairs) -> set[str]:
     return {key_of(requests) for router in routers for requests in router.requests}
 
 
-def _list_earlier_hosts(stack: Stack, release: Release) -> set[str]:
+def _list_earlier_hosts(view: View, stack: Stack, release: Release) -> set[str]:
     """Return the hosts that a stack served before a release."""
-    orphans = release.settings.services if release.settings else ()
+    left = release.settings.services if release.settings else ()
+    orphans = (spec for spec in left if view.named(Service, spec.name))
     specs: dict[str, ServiceSpec | None] = {s.name: s for s in (*orphans, *stack.spec.services)}
     specs |= {change.name: change.before if change.revision else None for change in release.changes}
     return {host_of(key) for spec in specs.values() for key in list_requests(_read_labels(spec))}

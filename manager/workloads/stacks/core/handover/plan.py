@@ -118,15 +118,13 @@ def find_taker(old: ServiceSpec, new: ServiceSpec, changes: Iterable[SpecChange]
     return ""
 
 
-def find_protector(spec: ServiceSpec, changes: Iterable[SpecChange]) -> str:
-    """Return a service whose change adds a protected route for one of the hosts of `spec`."""
-    for change in changes:
-        after = [routing_of(change.after).labels] if change.after else []
-        added = Exposure(requests=list_requests(refuse_protected(after)))
-        if change.before and change.revision:
-            added = subtract(added, get_declared(change.before))
-        if not _select(added, get_declared(spec)).is_empty:
-            return change.name
+def find_lost_protection(specs: Iterable[ServiceSpec], stack: StackSpec) -> str:
+    """Return the name of a spec with a protected route that a stack lacks on one of its hosts."""
+    declared = combine(map(get_declared, stack.services))
+    for spec in specs:
+        protected = Exposure(requests=list_requests(refuse_protected([routing_of(spec).labels])))
+        if protected.requests and not _select(subtract(protected, declared), declared).is_empty:
+            return spec.name
     return ""
 
 

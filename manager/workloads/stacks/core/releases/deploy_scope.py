@@ -150,7 +150,7 @@ def plan_undo(view: View, stack: Stack) -> DeployScope:
     # A service that a user has removed since stays removed, unlike one that was yet to be created.
     removed = {spec.name for spec in stack.spec.services if not view.named(Service, spec.name)}
     for release in (row for row in restoration.releases if row.is_open):
-        removed -= {change.name for change in release.status.services if change.is_waiting}
+        removed -= {c.name for c in release.status.services if c.is_waiting and c.before is None}
     return DeployScope(
         spec=restoration.spec,
         is_checked=restoration.is_checked,

@@ -176,11 +176,14 @@ class _Rollback:
             old, new = earlier[row.name], self._targets[row.name].spec
             if old and (taker := handover_plan.find_taker(old, new, self._changes)):
                 return f"{taker} takes over traffic from {row.name}"
-            if protector := handover_plan.find_protector(new, self._changes):
-                return f"{protector} has a new route that protects a host of {row.name}"
             change = SpecChange(name=row.name, before=self._targets[row.name].spec, after=row.spec)
             if rival := undo.find_rival(tx, self._stack, (change,)):
                 return rival
+        # A mix of two versions may serve a path without the protection that one of them gives it.
+        changes = self._failed.changes if self._retained else ()
+        mixed = (spec for change in changes for spec in (change.before, change.after) if spec)
+        if name := handover_plan.find_lost_protection(mixed, self._restoration.spec):
+            return f"a host would lose a protected route of {name}"
         specs = (*(row.spec for row in self._targets.values()), *self._list_recreated())
         if problem := _find_downgrade(tx, self._stack, specs, self._failed.predecessor + 1):
             return problem
