@@ -790,6 +790,18 @@ def test_a_partial_rollback_does_not_separate_a_host_from_its_protection(
     assert "a host would lose a protected route of admin" in stack_update(stage).message
 
 
+def test_a_partial_rollback_does_not_take_down_only_the_protection_of_a_host(stage: Stage) -> None:
+    rule = f"{HOST} && PathPrefix(`/admin`)"
+    services = app("web", routes=(ROUTE,), mounts=(DATA,)), protect(app("admin"), rule)
+    client = start(stage, [rule], *services, app("other"))
+    request(stage, take_down_stack, "web", "admin")
+    run(stage, 6)
+    deploy(stage, *services, app("other", CRASHING))
+    run(stage, 16, stalled=("other",))
+    run(stage)
+    assert (stack_update(stage).state, client.seen[rule][-1]) == (UpdateState.PAUSED, "admin")
+
+
 def test_a_service_that_is_renamed_while_it_is_down_has_its_route_refused(stage: Stage) -> None:
     rule, edge = f"{HOST} && PathPrefix(`/admin`)", after("back", "db", Condition.HEALTHY)
     web, admin = app("web", routes=(ROUTE,)), protect(app("admin"), rule)

@@ -118,9 +118,9 @@ def find_taker(old: ServiceSpec, new: ServiceSpec, changes: Iterable[SpecChange]
     return ""
 
 
-def find_lost_protection(specs: Iterable[ServiceSpec], stack: StackSpec) -> str:
-    """Return the name of a spec with a protected route that a stack lacks on one of its hosts."""
-    declared = combine(map(get_declared, stack.services))
+def find_lost_protection(specs: Iterable[ServiceSpec], remaining: Iterable[ServiceSpec]) -> str:
+    """Return the name of a spec with a protected route that `remaining` lacks on a served host."""
+    declared = combine(map(get_declared, remaining))
     for spec in specs:
         protected = Exposure(requests=list_requests(refuse_protected([routing_of(spec).labels])))
         if protected.requests and not _select(subtract(protected, declared), declared).is_empty:

@@ -179,10 +179,7 @@ class _Rollback:
             change = SpecChange(name=row.name, before=self._targets[row.name].spec, after=row.spec)
             if rival := undo.find_rival(tx, self._stack, (change,)):
                 return rival
-        # A mix of two versions may serve a path without the protection that one of them gives it.
-        changes = self._failed.changes if self._retained else ()
-        mixed = (spec for change in changes for spec in (change.before, change.after) if spec)
-        if name := handover_plan.find_lost_protection(mixed, self._restoration.spec):
+        if self._retained and (name := self._find_lost_protection()):
             return f"a host would lose a protected route of {name}"
         specs = (*(row.spec for row in self._targets.values()), *self._list_recreated())
         if problem := _find_downgrade(tx, self._stack, specs, self._failed.predecessor + 1):
@@ -192,6 +189,14 @@ class _Rollback:
             if spec and (problem := revisions.find_conflict(tx, spec, names)):
                 return f"{spec.name} cannot be restored: {problem}"
         return find_split_problem(tx, self._stack, specs, names)
+
+    def _find_lost_protection(self) -> str:
+        """Return a service whose protected route, in either version, a mix of the two lacks."""
+        specs = (spec for c in self._failed.changes for spec in (c.before, c.after) if spec)
+        # The restored spec still declares the services that return to being down.
+        absent = {change.name for change in self._changes if not change.revision}
+        remaining = (spec for spec in self._restoration.spec.services if spec.name not in absent)
+        return handover_plan.find_lost_protection(specs, remaining)
 
     def _start(self, failed: Release) -> None:
         tx, restoration = self._tx, self._restoration
