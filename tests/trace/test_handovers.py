@@ -812,6 +812,8 @@ def test_a_service_that_is_renamed_while_it_is_down_has_its_route_refused(stage:
     deploy(stage, web, replace(admin, name="back"), app("db"), dependencies=(edge,), prune=False)
     run(stage, 6, stalled=("db",))
     assert client.seen[rule] == ["nothing", REFUSED]
+    with pytest.raises(CallError, match=r"lose a protected route of admin; .* --to 1"):
+        stage.deploy(stage.stack().spec, undo_from=2, prune=True, rollback=True)
 
 
 def test_a_route_that_is_added_to_the_host_of_an_orphan_is_not_refused(stage: Stage) -> None:

@@ -36,6 +36,7 @@ from skep.manager.workloads.authorization.core.ownership import stack_deployer
 from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.mounts.core.project_mounts import find_undecided
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
+from skep.manager.workloads.stacks.core.handover.plan import find_lost_protection
 from skep.manager.workloads.stacks.core.releases import undo
 from skep.manager.workloads.stacks.core.releases.records import list_services
 
@@ -139,11 +140,11 @@ def plan_undo(view: View, stack: Stack) -> DeployScope:
     restoration = undo.restore_latest(view, stack)
     if restoration is None:
         raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, revisions_of(view, stack)))
-    if restoration.conflict:
+    if conflict := restoration.conflict or _find_lost_protection(restoration):
         target = min(restoration.base.number, stack.complete_revision or stack.revision)
         raise failed_precondition(
             f"revision {restoration.releases[0].number} cannot be undone on its own, because "
-            f"{restoration.conflict}; deploy the stack file with the changes that you want to "
+            f"{conflict}; deploy the stack file with the changes that you want to "
             f"keep, or undo the other changes too: {rollback_command(stack.name, target)}"
         )
     names = frozenset(name for release in restoration.releases for name in release.list_names())
@@ -161,6 +162,18 @@ def plan_undo(view: View, stack: Stack) -> DeployScope:
         undone=restoration.releases,
         kept=restoration.kept,
     )
+
+
+def _find_lost_protection(restoration: undo.Restoration) -> str:
+    """Describe a protected route of a service that was down when a deploy dropped it, or "".
+
+    Such a service is not part of the release, so undoing the release does not bring it back.
+    """
+    left = (s for row in restoration.releases if row.settings for s in row.settings.services)
+    restored = restoration.spec.services
+    names = {spec.name for spec in restored}
+    name = find_lost_protection((spec for spec in left if spec.name not in names), restored)
+    return name and f"a host would lose a protected route of {name}"
 
 
 def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) -> None:
