@@ -47,6 +47,10 @@ LEFT_OUT = {
     ("volumes.md", "rsync *"): DATA_ROOT,
     ("service-logs.md", "name: shop*"): "requires rsyslog: tests/recipes/test_log_store.py has it",
     ("ingress.md", "file 4"): "an override file, which is valid only with the file that it changes",
+    (
+        "ingress.md",
+        "skep ingress domain add *",
+    ): "requires a DNS provider: tests/e2e/dedicated/test_wildcard_certificates.py has one",
     ("ingress.md", "skep secret create login.cfg *"): "requires an identity provider's settings",
     ("ingress.md", "skep service create --name login *"): "tests/traffic/test_login.py runs it",
     ("autoscaling.md", "*"): "requires load: tests/traffic/test_autoscaling.py provides it",
