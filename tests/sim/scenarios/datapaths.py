@@ -215,15 +215,23 @@ async def node_readiness(world: World) -> None:
             await world.eventually(f"{result.name} {why}", is_true, within_s=within_s)
             await run.hold(f"{result.name} {why}", is_true, 2 * WITHIN_S)
 
+        async def expect_everywhere(result: Readiness) -> None:
+            await world.eventually(
+                f"{result.name} on all nodes",
+                lambda: all(worker.find_readiness() is result for worker in cluster.workers),
+                within_s=UNREADY_WITHIN_S,
+            )
+
         await expect(Readiness.READY, "at first")
         await run.client.nodes.update(victim.name, availability=Availability.DRAIN)
         await expect(Readiness.DRAINED, "after a drain")
         await run.client.nodes.update(victim.name, availability=Availability.ACTIVE)
-        # No router serves in this simulation.
+        # No router serves in this simulation, and the nodes that it avoids need one too.
         router = Router(PROCESS, "traefik", constraints=(f"node.id=={victim.name}",))
         await run.client.services.create(router_spec(router, shares_machine=True))
-        await expect(Readiness.NO_ROUTER, "with a router")
+        await expect_everywhere(Readiness.NO_ROUTER)
         await run.client.services.remove("ingress")
+        await expect_everywhere(Readiness.READY)
         run.overlay.blocked = links
         await expect(Readiness.READY, "while it reaches the leader")
         run.overlay.blocked = set()
