@@ -805,6 +805,7 @@ def test_a_partial_rollback_does_not_take_down_only_the_protection_of_a_host(sta
 def test_a_service_that_is_renamed_while_it_is_down_has_its_route_refused(stage: Stage) -> None:
     rule, edge = f"{HOST} && PathPrefix(`/admin`)", after("back", "db", Condition.HEALTHY)
     web, admin = app("web", routes=(ROUTE,)), protect(app("admin"), rule)
+    start(stage, [], web)
     start(stage, [], web, admin)
     request(stage, take_down_stack)
     run(stage, 6)
@@ -812,8 +813,8 @@ def test_a_service_that_is_renamed_while_it_is_down_has_its_route_refused(stage:
     deploy(stage, web, replace(admin, name="back"), app("db"), dependencies=(edge,), prune=False)
     run(stage, 6, stalled=("db",))
     assert client.seen[rule] == ["nothing", REFUSED]
-    with pytest.raises(CallError, match=r"lose a protected route of admin; .* --to 1"):
-        stage.deploy(stage.stack().spec, undo_from=2, prune=True, rollback=True)
+    with pytest.raises(CallError, match=r"lose a protected route of admin; .* --to 2"):
+        stage.deploy(stage.stack().spec, undo_from=3, prune=True, rollback=True)
 
 
 def test_a_route_that_is_added_to_the_host_of_an_orphan_is_not_refused(stage: Stage) -> None:

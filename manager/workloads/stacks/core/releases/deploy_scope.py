@@ -141,7 +141,9 @@ def plan_undo(view: View, stack: Stack) -> DeployScope:
     if restoration is None:
         raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, revisions_of(view, stack)))
     if conflict := restoration.conflict or _find_lost_protection(restoration):
-        target = min(restoration.base.number, stack.complete_revision or stack.revision)
+        # The base matches the restored spec, so it may lack the service with that protection too.
+        number = restoration.base.number if restoration.conflict else restoration.predecessor
+        target = min(number, stack.complete_revision or stack.revision)
         raise failed_precondition(
             f"revision {restoration.releases[0].number} cannot be undone on its own, because "
             f"{conflict}; deploy the stack file with the changes that you want to "

@@ -39,6 +39,8 @@ class Restoration:
     spec: StackSpec
     base: StackRevision
     """The revision that has the services of `spec`, or else the one before the releases."""
+    predecessor: int
+    """The stack's revision before the releases."""
     kept: tuple[str, ...]
     """The other services that differ from `base`, because other releases have changed them."""
     is_checked: bool
@@ -169,6 +171,7 @@ def restore(
         releases=tuple(releases),
         spec=spec,
         base=base,
+        predecessor=first,
         kept=tuple(sorted(list_differences(base.spec, spec) - own)),
         is_checked=history[0].is_checked and base.is_checked,
         conflict=conflict or find_rival(view, stack, undone) or _find_invalidity(spec),
