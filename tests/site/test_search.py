@@ -45,7 +45,7 @@ QUESTIONS = {
     "the provider changed the IP of my server": "install-and-upgrade#change-a-node",
     "my worker is at home behind a router, can it join": "mesh#",
     "can I use tailscale between nodes": "mesh#use-your-own-vpn",
-    "does ufw block published ports": "firewalls#which-chains",
+    "does ufw block published ports": "firewalls#published-ports",
     "half of my requests time out": "request-path#find-the-cause",
     "rasberry support": "requirements#arm",
 }
