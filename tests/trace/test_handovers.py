@@ -817,6 +817,20 @@ def test_a_service_that_is_renamed_while_it_is_down_has_its_route_refused(stage:
         stage.deploy(stage.stack().spec, undo_from=3, prune=True, rollback=True)
 
 
+def test_no_automatic_rollback_drops_the_protector_that_was_down(stage: Stage) -> None:
+    """A later rollback would otherwise return to a file that has "web" without its protection."""
+    web, admin = app("web", routes=(ROUTE,)), protect(app("admin"), f"{HOST} && PathPrefix(`/a`)")
+    start(stage, [], web, admin, app("db"))
+    request(stage, take_down_stack, "web", "admin")
+    run(stage, 6)
+    deploy(stage, web, replace(admin, name="back"), app("db", CRASHING))
+    run(stage, 8)
+    stage.advance(400)
+    run(stage, 30)
+    assert stack_update(stage).state is UpdateState.PAUSED
+    assert "a host would lose a protected route of admin" in stack_update(stage).message
+
+
 def test_a_route_that_is_added_to_the_host_of_an_orphan_is_not_refused(stage: Stage) -> None:
     rule, edge = f"{HOST} && PathPrefix(`/admin`)", after("admin", "db", Condition.HEALTHY)
     client = start(stage, [rule], app("web", routes=(ROUTE,)), app("db"))

@@ -36,7 +36,6 @@ from skep.manager.workloads.authorization.core.ownership import stack_deployer
 from skep.manager.workloads.images.core.registry import with_digest
 from skep.manager.workloads.mounts.core.project_mounts import find_undecided
 from skep.manager.workloads.resources.core.stack_revisions import revisions_of
-from skep.manager.workloads.stacks.core.handover.plan import find_lost_protection
 from skep.manager.workloads.stacks.core.releases import undo
 from skep.manager.workloads.stacks.core.releases.records import list_services
 
@@ -140,7 +139,7 @@ def plan_undo(view: View, stack: Stack) -> DeployScope:
     restoration = undo.restore_latest(view, stack)
     if restoration is None:
         raise CallError(Code.NOT_FOUND, no_rollback_target(stack.name, revisions_of(view, stack)))
-    if conflict := restoration.conflict or _find_lost_protection(restoration):
+    if conflict := restoration.conflict or undo.find_dropped_protection(restoration):
         # The base matches the restored spec, so it may lack the service with that protection too.
         number = restoration.base.number if restoration.conflict else restoration.predecessor
         target = min(number, stack.complete_revision or stack.revision)
@@ -164,18 +163,6 @@ def plan_undo(view: View, stack: Stack) -> DeployScope:
         undone=restoration.releases,
         kept=restoration.kept,
     )
-
-
-def _find_lost_protection(restoration: undo.Restoration) -> str:
-    """Describe a protected route of a service that was down when a deploy dropped it, or "".
-
-    Such a service is not part of the release, so undoing the release does not bring it back.
-    """
-    left = (s for row in restoration.releases if row.settings for s in row.settings.services)
-    restored = restoration.spec.services
-    names = {spec.name for spec in restored}
-    name = find_lost_protection((spec for spec in left if spec.name not in names), restored)
-    return name and f"a host would lose a protected route of {name}"
 
 
 def _check_unchecked_jobs(tx: Transaction, stack: Stack, restored: StackSpec) -> None:

@@ -166,8 +166,10 @@ class _Rollback:
         )
 
     def _find_obstacle(self) -> str:
-        if self._restoration.conflict:
-            return self._restoration.conflict
+        if conflict := self._restoration.conflict or undo.find_dropped_protection(
+            self._restoration
+        ):
+            return conflict
         tx, names = self._tx, [change.name for change in self._changes]
         earlier = {change.name: change.before for change in self._failed.changes}
         for row in (self._services[name] for name in self._retained):

@@ -27,6 +27,7 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.tables import View
 from skep.manager.workloads.resources.core.groups import pair_counts
 from skep.manager.workloads.resources.core.stack_revisions import list_service_history, revisions_of
+from skep.manager.workloads.stacks.core.handover.plan import find_lost_protection
 from skep.manager.workloads.stacks.core.releases import records
 from skep.manager.workloads.stacks.core.releases.downgrades import StorageHistory
 
@@ -176,6 +177,18 @@ def restore(
         is_checked=history[0].is_checked and base.is_checked,
         conflict=conflict or find_rival(view, stack, undone) or _find_invalidity(spec),
     )
+
+
+def find_dropped_protection(restoration: Restoration) -> str:
+    """Describe a protected route of a service that was down when a deploy dropped it, or "".
+
+    Such a service is not part of the release, so undoing the release does not bring it back.
+    """
+    left = (s for row in restoration.releases if row.settings for s in row.settings.services)
+    restored = restoration.spec.services
+    names = {spec.name for spec in restored}
+    name = find_lost_protection((spec for spec in left if spec.name not in names), restored)
+    return name and f"a host would lose a protected route of {name}"
 
 
 def list_standing(view: View, stack: Stack) -> dict[str, ServiceSpec]:
