@@ -100,7 +100,8 @@ def start_site(
 def test_failed_orders_name_their_cause_and_keep_the_certificate(tmp_path: Path) -> None:
     with start_site(tmp_path, managers=1) as site:
         cluster = site.cluster
-        assert "_TYPO is not a variable of" in site.fail_to_add_domain(TYPO="x")
+        provider, prefix = knot.find_provider()
+        assert f"{prefix}_TYPO is not a variable of {provider}" in site.fail_to_add_domain(TYPO="x")
         assert "lego does not know 'other'" in site.fail_to_add_domain("--provider", "other")
         assert not cluster.sdk.secrets.list()
 
@@ -112,7 +113,7 @@ def test_failed_orders_name_their_cause_and_keep_the_certificate(tmp_path: Path)
         # The CA would not ask for new records if lego had kept the authorizations.
         wrong_key = knot.new_key()
         error = site.fail_to_add_domain(TSIG_SECRET=wrong_key)
-        assert "did not create the DNS record; check the credentials" in error
+        assert f"{provider} did not create the DNS record; check the credentials" in error
         rows = cluster.rows("ingress", "ls")
         assert [row["host"] for row in rows] == ["*.example.org", *HOSTS]
         assert all(row["certificate_expires"] and "credentials" in row["problem"] for row in rows)
