@@ -40,11 +40,11 @@ class Step(Struct, frozen=True, kw_only=True):
 async def read_steps(cluster: Cluster, params: Params) -> list[Step]:
     """Return the oldest known state followed by its changes, or [] if none are retained."""
     version, rows = await read_all(cluster)
-    start_version = max(0, version - CHANGES)
     latest = max(rows, key=lambda row: row.version, default=None)
-    if latest is None or latest.version <= start_version:
+    if latest is None:
         return []
-    events = await cluster.clock.within(DEADLINE_S, _read_events(cluster, start_version, latest))
+    reading = _read_retained(cluster, max(0, version - CHANGES), latest)
+    start_version, events = await cluster.clock.within(DEADLINE_S, reading)
     if not events:
         return []
     state, steps = ViewState(), list[Step]()
@@ -87,8 +87,22 @@ async def read_steps(cluster: Cluster, params: Params) -> list[Step]:
     return steps
 
 
+async def _read_retained(
+    cluster: Cluster, start_version: int, latest: AnyRow
+) -> tuple[int, list[WatchEvent]]:
+    """Return a version from `start_version` on whose later changes are retained, and those changes.
+
+    A manager does not report where its history starts, so each attempt asks for a quarter less.
+    """
+    while start_version < latest.version:
+        if events := await _read_events(cluster, start_version, latest):
+            return start_version, events
+        start_version += max((latest.version - start_version) // 4, 1)
+    return start_version, []
+
+
 async def _read_events(cluster: Cluster, start_version: int, latest: AnyRow) -> list[WatchEvent]:
-    """Return the changes from `start_version` up to `latest`, or [] if they were compacted."""
+    """Return the changes from `start_version` up to `latest`, or [] if some have expired."""
     events: list[WatchEvent] = []
     async with aclosing(cluster.watch(from_version=start_version)) as stream:
         async for event in stream:

@@ -53,3 +53,20 @@ def test_compacted_history_yields_no_steps(cluster: InProcessCluster) -> None:
         assert await read_steps(sdk, {}) == []
 
     asyncio.run(go())
+
+
+def test_steps_cover_most_of_a_history_that_has_partly_expired(cluster: InProcessCluster) -> None:
+    async def go() -> None:
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.create(SPEC)
+        cluster.freeze()
+        template = cluster.task("web.1")
+        cluster.leader.store.window.reset(cluster.version)
+        for number in range(20):
+            cluster.advance(1.0)
+            cluster.put(template, id=TaskId(f"t{number}"), slot=number + 2)
+        _, *later = await read_steps(sdk, {})
+        added = {document.id for step in later for document in step.put}
+        assert {f"t{number}" for number in range(5, 20)} <= added
+
+    asyncio.run(go())
