@@ -407,7 +407,7 @@ class Cluster:
         Yields:
             One event per change. An event without an object is a bookmark: all changes up to its
                 version have been sent. An event with `is_resync` means that changes were missed,
-                because the cluster retains only the last 10,000. List the objects again in that
+                because the cluster retains only recent ones. List the objects again in that
                 case; subsequent events are newer than the resync event's version.
 
         Raises:

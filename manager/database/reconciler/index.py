@@ -23,6 +23,7 @@ from skep.domain.rows.objects import Object
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.window import MIN_CHANGES
 from skep.manager.database.store.store import Store
 
 
@@ -49,9 +50,9 @@ class Index(Protocol):
 # Each batch takes a few milliseconds.
 ROW_BATCH_SIZE = 500
 SETTLE_BATCH_SIZE = 20
-# Maximum number of changes left unapplied until the next pass. The store retains several times as
-# many.
-UNREAD_LIMIT = 2000
+# Maximum number of changes left unapplied until the next pass. That many never expire from the
+# store, however long the next pass takes to come.
+UNREAD_LIMIT = MIN_CHANGES
 
 log = logging.getLogger(__name__)
 

@@ -42,7 +42,7 @@ from skep.manager.database.store.core.system import check_system_writes
 from skep.manager.database.store.core.tables import KINDS, Tables
 from skep.manager.database.store.core.timeline import record_jump
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.database.store.core.window import ChangeWindow
+from skep.manager.database.store.core.window import EXPIRY_PERIOD_S, ChangeWindow
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -135,6 +135,7 @@ class Store:
         self._next_subscriber = 0
         self._triggers: dict[Trigger, tuple[int, frozenset[type[Object]]]] = {}
         self.window = ChangeWindow()
+        self._is_expiry_scheduled = False
         self.on_restored: Callable[[], None] = lambda: None
 
     @property
@@ -187,11 +188,26 @@ class Store:
         self._history.add(index, self._database.wall_ns)
         self._stamped_at = self._env.now()
         self.window.add(index, changes)
+        self._schedule_expiry()
         kinds = {type(change.row) for change in changes}
         for callback, watched_kinds in tuple(self._subscribers.values()):
             if watched_kinds is None or not watched_kinds.isdisjoint(kinds):
                 callback(changes)
         return index
+
+    def _schedule_expiry(self) -> None:
+        """Expire the window's current changes after a period, even if no commit follows."""
+        if self._is_expiry_scheduled or not self.window.can_expire:
+            return
+        version = self.version
+
+        def expire() -> None:
+            self._is_expiry_scheduled = False
+            self.window.expire(version)
+            self._schedule_expiry()
+
+        self._is_expiry_scheduled = True
+        self._env.clock.call_at(self._env.now() + EXPIRY_PERIOD_S, expire)
 
     def snapshot(self) -> Iterator[bytes]:
         """Return the whole state in chunks; see `snapshot_chunks`."""

@@ -24,7 +24,7 @@ def events(events: Parser) -> None:
     project_flags(events).argument("services", "SERVICE", "service of the project", nargs="*")
     events.switch("-a --all", "show the events of the whole cluster")
     events.switch("--json", "print each event as a line of JSON")
-    text = "show events after this version; the last 10,000 changes are retained (default: now)"
+    text = "show events after this version; only recent changes are retained (default: now)"
     events.value("--since", "VERSION", text, type=count)
     filtered(events, "service= node= stack= kind=", names="--filter")
     text = "output format: text, the same events as JSON, or each changed object as a line of JSON"

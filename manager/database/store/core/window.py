@@ -18,6 +18,10 @@ from skep.manager.database.store.core.command import Change
 WINDOW_CHANGES = 10_000
 # A spec can be a megabyte. With typical specs, this is enough for WINDOW_CHANGES changes.
 WINDOW_BYTES = 64 * 1024 * 1024
+# Changes expire after one or two of these periods, long after an interrupted watch has resumed.
+EXPIRY_PERIOD_S = 300.0
+# This many changes never expire, so a quiet cluster retains its history. They take about 2 MB.
+MIN_CHANGES = 1_000
 # Most changes are to these kinds. Their size is estimated rather than measured.
 _FIXED_SIZE_KINDS = frozenset((Task, Node))
 _FIXED_SIZE_BYTES = 1024
@@ -36,9 +40,9 @@ SMALL_BYTES = 1024
 class ChangeWindow:
     """The most recent changes, in whole commits.
 
-    At least `limit` changes are retained, unless they exceed `limit_bytes`. `size_bytes` is their
-    approximate size. The contents of secrets, registries, and large configs are neither retained
-    nor sent to watchers.
+    At least `limit` changes are retained, unless they exceed `limit_bytes` or expire. `size_bytes`
+    is their approximate size. The contents of secrets, registries, and large configs are neither
+    retained nor sent to watchers.
     """
 
     def __init__(self, limit: int = WINDOW_CHANGES, limit_bytes: int = WINDOW_BYTES) -> None:
@@ -60,9 +64,22 @@ class ChangeWindow:
             self._count += len(retained)
             self.size_bytes += size
         while self._commits and self._can_evict_oldest():
-            self._floor, dropped, size = self._commits.popleft()
-            self._count -= len(dropped)
-            self.size_bytes -= size
+            self._evict_oldest()
+
+    @property
+    def can_expire(self) -> bool:
+        """Whether `MIN_CHANGES` changes would remain without the oldest commit."""
+        return bool(self._commits) and self._count - len(self._commits[0][1]) >= MIN_CHANGES
+
+    def expire(self, version: int) -> None:
+        """Discard the changes up to `version`, except for the latest `MIN_CHANGES`."""
+        while self.can_expire and self._commits[0][0] <= version:
+            self._evict_oldest()
+
+    def _evict_oldest(self) -> None:
+        self._floor, dropped, size = self._commits.popleft()
+        self._count -= len(dropped)
+        self.size_bytes -= size
 
     def _can_evict_oldest(self) -> bool:
         """Return whether the oldest commit can be evicted.

@@ -17,7 +17,7 @@ from skep.manager.database.reconciler import index as module
 from skep.manager.database.reconciler.index import LiveIndex
 from skep.manager.database.store.core.command import encode_command
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.database.store.core.window import ChangeWindow
+from skep.manager.database.store.core.window import MIN_CHANGES, ChangeWindow
 from skep.manager.database.store.store import Store
 from tests.trace.support.instant import InstantClock, InstantStore
 from tests.unit.manager.build import node
@@ -88,6 +88,17 @@ def test_unread_index_keeps_up_with_commits(monkeypatch: pytest.MonkeyPatch) -> 
         name = f"m{number}"
         store.commit(lambda tx, name=name: tx.create(node(name)))  # type: ignore[misc]
         index.on_commit(1)
+    assert index.now() is before
+
+
+def test_unread_changes_do_not_expire() -> None:
+    store, index = indexed_store(node("n1"))
+    before = index.now()
+    for number in range(MIN_CHANGES * 3 // 2):
+        name = f"m{number}"
+        store.commit(lambda tx, name=name: tx.create(node(name)))  # type: ignore[misc]
+        index.on_commit(1)
+        store.window.expire(store.version)
     assert index.now() is before
 
 

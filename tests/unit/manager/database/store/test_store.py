@@ -25,6 +25,7 @@ from skep.manager.database.store.core.command import (
 )
 from skep.manager.database.store.core.snapshot import snapshot_chunks
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.database.store.core.window import EXPIRY_PERIOD_S, MIN_CHANGES
 from skep.manager.database.store.store import (
     LARGE_BATCH,
     WAIT_LIMIT_S,
@@ -425,6 +426,28 @@ def test_canceling_the_caller_does_not_cancel_the_write() -> None:
         write.cancel()
         await store.update(add(node("b")))
         assert store.tables.count(Node) == 2
+
+    with_store(body)
+
+
+def test_idle_store_expires_old_changes() -> None:
+    async def body(env: Env, store: Store, raft: FakeRaft) -> None:
+        async def add_nodes(prefix: str) -> int:
+            for number in range(MIN_CHANGES + 1):
+                await store.update(add(node(f"{prefix}{number}")))
+            return store.version
+
+        first = await add_nodes("a")
+        await env.clock.sleep(EXPIRY_PERIOD_S * 0.9)
+        await add_nodes("b")
+        assert store.window.reaches(0)
+        await add_nodes("c")
+        await env.clock.sleep(EXPIRY_PERIOD_S * 0.2)
+        assert [store.window.reaches(version) for version in (first - 1, first)] == [False, True]
+        await env.clock.sleep(EXPIRY_PERIOD_S)
+        assert len(store.window.retained()) == MIN_CHANGES
+        await env.clock.sleep(EXPIRY_PERIOD_S * 100)
+        assert len(store.window.since(store.version - MIN_CHANGES) or ()) == MIN_CHANGES
 
     with_store(body)
 

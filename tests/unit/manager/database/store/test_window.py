@@ -83,6 +83,20 @@ def test_large_specs_reduce_number_of_retained_changes() -> None:
     assert window.size_bytes == 0
 
 
+def test_expiry_spares_newer_changes_and_the_minimum() -> None:
+    window = ChangeWindow()
+    for version in range(1, 6):
+        window.add(version, commit(version, module.MIN_CHANGES // 2))
+    full_bytes = window.size_bytes
+    window.expire(1)
+    assert [window.reaches(version) for version in (0, 1)] == [False, True]
+    window.expire(5)
+    assert [window.reaches(version) for version in (2, 3)] == [False, True]
+    assert len(window.retained()) == module.MIN_CHANGES
+    assert window.size_bytes == full_bytes * 2 // 5
+    assert not window.can_expire
+
+
 @pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 12), max_size=20))
