@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -135,6 +136,73 @@ def test_lagging_follower_gets_snapshot_then_log() -> None:
         await world.eventually("equal states", cluster._are_equal, within_s=1.0)
 
     run_without_faults(lagging)
+
+
+EXPIRING = replace(SMALL, snapshot_entries=10_000, expiry_period_s=5.0, expiry_min_bytes=1_000)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_idle_nodes_expire_their_log_with_one_snapshot(size: int) -> None:
+    async def idle(world: World) -> None:
+        cluster, leader = await start_with_leader(world, size, EXPIRING)
+        rafts = [raft_of(member) for member in cluster.members]
+        for number in range(20):
+            await propose(leader, b"%d" % number + bytes(100))
+        await asyncio.sleep(EXPIRING.expiry_period_s)
+        assert all(raft.entries > 20 for raft in rafts)
+        await asyncio.sleep(5 * EXPIRING.expiry_period_s)
+        assert {(raft.entries, raft.stats.snapshots_taken) for raft in rafts} == {(0, 1)}
+        # The journal's segments bring some entries back, but the snapshot already covers them.
+        leader.process.crash()
+        leader.process.boot()
+        await asyncio.sleep(3 * EXPIRING.expiry_period_s)
+        assert raft_of(leader).entries <= 2
+        assert raft_of(leader).stats.snapshots_taken == 0
+
+    run_without_faults(idle)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_large_state_is_not_snapshotted_for_a_few_entries(is_restarted: bool) -> None:
+    async def large(world: World) -> None:
+        _, leader = await start_with_leader(world, 1, EXPIRING)
+
+        async def count_snapshots_after(entries: int) -> int:
+            before = raft_of(leader).stats.snapshots_taken
+            for number in range(entries):
+                await propose(leader, b"%d/%d" % (entries, number) + bytes(1_000))
+            await asyncio.sleep(3 * EXPIRING.expiry_period_s)
+            return raft_of(leader).stats.snapshots_taken - before
+
+        assert await count_snapshots_after(20) == 1
+        if is_restarted:
+            leader.process.crash()
+            leader.process.boot()
+            await asyncio.sleep(3.0)
+        assert await count_snapshots_after(10) == 0
+        assert await count_snapshots_after(15) == 1
+
+    run_without_faults(large)
+
+
+@pytest.mark.parametrize(("periods", "installed"), [(0.8, 0), (3, 1)])
+def test_follower_needs_snapshot_only_for_expired_entries(periods: float, installed: int) -> None:
+    async def away(world: World) -> None:
+        cluster, leader = await start_with_leader(world, settings=EXPIRING)
+        late = followers(cluster, leader)[0]
+        for number in range(20):
+            await propose(leader, b"early %d" % number + bytes(100))
+        await asyncio.sleep(1.2 * EXPIRING.expiry_period_s)
+        late.process.crash()
+        for number in range(40):
+            await propose(leader, b"%d" % number + bytes(100))
+        await asyncio.sleep(periods * EXPIRING.expiry_period_s)
+        assert raft_of(leader).stats.snapshots_taken
+        late.process.boot()
+        await world.eventually("equal states", cluster._are_equal, within_s=10.0)
+        assert raft_of(late).stats.snapshots_installed == installed
+
+    run_without_faults(away)
 
 
 def test_reelected_leader_resends_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -295,6 +295,8 @@ class RaftCluster:
 SMALL = Settings(
     snapshot_entries=40,
     retained_entries=5,
+    expiry_period_s=3.0,
+    expiry_min_bytes=100,
     chunk_bytes=700,
     segment_bytes=2_000,
     disk_reserve_bytes=20_000,

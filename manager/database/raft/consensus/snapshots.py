@@ -43,6 +43,8 @@ class Snapshots:
         self._links = links
         self._last_index = store.index
         self._size_at_last = 0
+        # The entries up to this index expire at this time.
+        self._expiring = engine.applied_index, self._env.now() + self._settings.expiry_period_s
         self._writing = asyncio.Lock()
         self._is_installing = False
         self._assembly = snapshot.ChunkAssembler(context.settings.snapshot_limit_bytes)
@@ -52,7 +54,7 @@ class Snapshots:
     # ---------------------------------------------------------------------------------- creating
 
     def take_if_due(self) -> None:
-        """Take a snapshot if the log has grown enough since the last one."""
+        """Take a snapshot if the log has grown enough, or if enough of it has expired."""
         applied, log, settings = self._engine.applied_index, self._journal.log, self._settings
         entries = applied - self._last_index
         size = log.size_bytes - self._size_at_last
@@ -63,20 +65,38 @@ class Snapshots:
             entries >= settings.snapshot_entries * factor
             or size >= settings.snapshot_bytes * factor
         )
-        if not is_due or entries <= 0 or self._writing.locked():
+        if self._writing.locked():
             return
-        base = log.base_at(applied)
+        if is_due and entries > 0:
+            self._take(self._compaction_index(applied))
+        elif self._env.now() >= self._expiring[1] and not self._sending:
+            self._expire(self._expiring[0])
+            self._expiring = applied, self._env.now() + settings.expiry_period_s
+
+    def _expire(self, index: int) -> None:
+        """Remove the entries up to `index`, if that is worth the cost of a snapshot."""
+        size = self._journal.log.size_through(index)
+        if index <= self._store.index:
+            self._journal.compact(index)
+            self._size_at_last = max(self._size_at_last - size, 0)
+        elif size >= max(self._store.size_bytes, self._settings.expiry_min_bytes):
+            self._take(index)
+
+    def _take(self, compaction_index: int) -> None:
+        applied = self._engine.applied_index
+        base = self._journal.log.base_at(applied)
         if not base.members.voters():
             return  # This node has just joined and has not received the membership entry yet.
         self._last_index = applied
-        self._tasks.spawn("raft-snapshot", partial(self._save, base, self._store.state.snapshot()))
+        chunks = self._store.state.snapshot()
+        self._tasks.spawn("raft-snapshot", partial(self._save, base, chunks, compaction_index))
 
-    async def _save(self, base: Base, chunks: Iterator[bytes]) -> None:
+    async def _save(self, base: Base, chunks: Iterator[bytes], compaction_index: int) -> None:
         async with self._writing:
             if base.index < self._store.index:
                 return  # A newer snapshot was installed concurrently.
             if await self._write(base.index, snapshot.encode(base, chunks)):
-                self._journal.compact(self._compaction_index(base.index))
+                self._journal.compact(compaction_index)
                 self._stats.snapshots_taken += 1
                 logger.info("snapshot node=%s index=%s", self._env.node, base.index)
             # If there was no space, retry once the log has grown by the same amount again.

@@ -103,6 +103,11 @@ class Log:
         assert term is not None, (index, self.first_index, self.last_index)
         return Base(index, term, self.members_at(index))
 
+    def size_through(self, index: int) -> int:
+        """Return the number of bytes that `drop_before(index)` would remove."""
+        count = max(index - self.first_index, 0)
+        return sum(len(entry.command) for entry in self._entries[1 : count + 1])
+
     def add(self, entry: LogEntry) -> None:
         """Append the next entry."""
         assert entry.index == self.last_index + 1, (entry.index, self.last_index)

@@ -179,6 +179,12 @@ class Settings:
     snapshot_bytes: int = 64 * MIB
     # Entries retained after a snapshot, so that a follower a few seconds behind needs no snapshot.
     retained_entries: int = 1_000
+    # The log is in memory, and a small cluster takes days to reach these limits. Entries therefore
+    # also expire, after one or two of these periods: a follower has time to reboot.
+    expiry_period_s: float = 300.0
+    # Expired entries are removed once they are larger than both this and the last snapshot, so that
+    # snapshots add no more to the disk writes than the entries did.
+    expiry_min_bytes: int = 256 * KIB
     snapshot_limit_bytes: int = 1024 * MIB
     chunk_bytes: int = 256 * KIB
     # Timeout for sending a snapshot to one follower.

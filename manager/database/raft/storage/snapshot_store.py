@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from skep.errors import Fatal
 from skep.manager.database.raft.core import encryption, snapshot
@@ -34,6 +34,8 @@ class SnapshotStore:
         self.state = state
         self.index = 1
         """The index of the last entry covered by the snapshot on disk."""
+        self.size_bytes = 0
+        """The size of that snapshot, before encryption."""
         self._clock = env.clock
         self._disk = env.disk
         self._keys = keys
@@ -88,6 +90,7 @@ class SnapshotStore:
                 await self._feed(data, decoder, loader)
         finally:
             reader.close()
+        self.size_bytes = offset
         return decoder.finish(), loader
 
     async def load_from(self, parts: Iterable[bytes]) -> tuple[Base, SnapshotLoader]:
@@ -130,8 +133,16 @@ class SnapshotStore:
     async def replace(self, index: int, parts: Iterable[bytes]) -> None:
         """Durably replace the snapshot. Errors from the disk or `parts` propagate."""
         assert index >= self.index, (index, self.index)
-        await write(self._disk, self._keys, parts)
-        self.index = index
+        size_bytes = 0
+
+        def count() -> Iterator[bytes]:
+            nonlocal size_bytes
+            for part in parts:
+                size_bytes += len(part)
+                yield part
+
+        await write(self._disk, self._keys, count())
+        self.index, self.size_bytes = index, size_bytes
 
     async def _reencrypt(self) -> None:
         """Re-encrypt the snapshot unless it already uses the latest data key."""
