@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
 from skep.domain.address import peer_host
-from skep.domain.base import ClusterId, NodeId
+from skep.domain.base import SECOND_NS, ClusterId, NodeId
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.joining import REMOVED
 from skep.domain.rows.authority import Authority, Certificate, Revocation, identity_id
@@ -33,7 +33,9 @@ from skep.runtime.env import Env, Stream, StreamHandler
 
 _ACCESS_ROWS = (Revocation, Certificate, Authority, User, Cluster)
 # Each connection has its own caller object, and there is no notification when a connection closes.
+# The cache is therefore cleared when it is full, or this old.
 CALLER_CACHE_LIMIT = 10_000
+CALLER_CACHE_AGE_NS = 600 * SECOND_NS
 # Delay before a user is told that there are too many streams. Clients retry immediately, which
 # costs a manager more than serving most streams.
 REJECTION_DELAY_S = 5.0
@@ -71,6 +73,7 @@ class Authorizer:
         # Cache of accepted callers and their expiry (wall time). A client makes thousands of calls
         # between two changes that could revoke its access.
         self._valid_until: dict[Caller, int] = {}
+        self._clear_at_ns = 0
         self.on_denied: DenialCallback = lambda caller, method, request, reason: None
         self.on_unknown_node: Callable[[UnknownNode], None] = lambda node: None
         store.subscribe(self._on_commit, _ACCESS_ROWS)
@@ -213,8 +216,9 @@ class Authorizer:
             reason = f"the certificate of {_describe_identity(caller.identity)} has expired"
         if reason:
             raise self._denial_error(caller, reason)
-        if len(self._valid_until) >= CALLER_CACHE_LIMIT:
+        if len(self._valid_until) >= CALLER_CACHE_LIMIT or now_ns >= self._clear_at_ns:
             self._valid_until.clear()
+            self._clear_at_ns = now_ns + CALLER_CACHE_AGE_NS
         self._valid_until[caller] = expires_at_ns
 
     def _denial_error(self, caller: Caller, reason: str) -> CallError:
