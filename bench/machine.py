@@ -55,12 +55,12 @@ def cpu_utilization(span_s: float = 1.0) -> float:
 
 
 def memory_mb(pid: int | str) -> dict[str, float]:
-    """Return the "Pss", "Uss" and "Rss" of a process, in MB."""
+    """Return the "Pss", "Pss_Anon", "Uss" and "Rss" of a process, in MB."""
     usage: dict[str, float] = {"Uss": 0.0}
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]:
         name, amount = line.split()[:2]
         megabytes = float(amount) / 1024
-        if name in ("Pss:", "Rss:"):
+        if name in ("Pss:", "Pss_Anon:", "Rss:"):
             usage[name[:-1]] = megabytes
         if name in ("Private_Clean:", "Private_Dirty:"):
             usage["Uss"] += megabytes

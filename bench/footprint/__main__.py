@@ -19,7 +19,7 @@ from pathlib import Path
 from bench.__main__ import save_results
 from bench.footprint import clusters
 from bench.footprint.clusters import Cluster, SkepCluster, SwarmCluster
-from bench.footprint.usage import DOCKER, SKEP, Sample, take_sample, total
+from bench.footprint.usage import DAEMONS, DOCKER, SKEP, Sample, take_sample, total
 from bench.report import Effort, Row, run, skipped, with_max_ratio
 from tests.support.testmachines import inside, isolated_machines
 
@@ -95,7 +95,8 @@ def _observe(machines: Sequence[str], effort: Effort) -> dict[str, list[Sample]]
 def _report(
     role: str, stage: str, samples: Mapping[str, Sequence[Sample]], max_ratio: float | None
 ) -> Iterator[Row]:
-    memory = {side: _median_memory(series) for side, series in samples.items()}
+    memory = {side: _median(series, "pss_mb") for side, series in samples.items()}
+    anonymous = {side: _median(series, "anonymous_mb") for side, series in samples.items()}
     cpu = {side: series[-1].cpu_percent_since(series[0]) for side, series in samples.items()}
     tasks = STAGES[stage]
     node = f"{role}, router, {tasks} task{'s' * (tasks > 1)}" if tasks else f"{role}, no tasks"
@@ -110,10 +111,15 @@ def _report(
         yield with_max_ratio(_compare(f"{label} all processes", unit, usage, BEFORE), machine_limit)
         for component in sorted({*usage[CURRENT], *usage.get(BEFORE, ())}):
             yield _compare(f"{DETAIL}{component}", unit, usage, BEFORE, component)
+    row = _compare(f"{node}: anonymous memory of Skep's daemons", "MB", anonymous, BEFORE, *DAEMONS)
+    yield with_max_ratio(row, max_ratio)
+    for daemon in DAEMONS:
+        if daemon in anonymous[CURRENT]:
+            yield _compare(f"{DETAIL}{daemon}", "MB", anonymous, BEFORE, daemon)
 
 
-def _median_memory(samples: Sequence[Sample]) -> dict[str, float]:
-    series = [sample.by_component("pss_mb") for sample in samples]
+def _median(samples: Sequence[Sample], field: str) -> dict[str, float]:
+    series = [sample.by_component(field) for sample in samples]
     names = {name for values in series for name in values}
     return {name: statistics.median(values.get(name, 0) for values in series) for name in names}
 

@@ -1,7 +1,7 @@
 """Detect leaks under continuous releases, requests, log streams and health checks.
 
 Idle counts are taken after a warm-up, because connections and thread pools are created on first
-use. Memory growth includes bounded buffers that are still filling, such as the Raft log.
+use. The manager's buffers fill for about a quarter of an hour, so a short run shows them as growth.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from bench.footprint import clusters
 from bench.footprint.clusters import SkepCluster
-from bench.footprint.usage import SKEP, Sample, take_sample, total
+from bench.footprint.usage import DAEMONS, SKEP, Sample, take_sample, total
 from bench.report import Effort, Row, run, skipped, with_max_ratio
 from tests.support.testmachines import inside, isolated_machines
 
@@ -103,10 +103,7 @@ def _report(role: str, before: Samples, during: Samples, after: Samples) -> Iter
 
     # A restart would hide a leak.
     daemons = {
-        pid
-        for pid, process in before[-1][role].processes.items()
-        if process.component
-        in (f"{SKEP} {name}" for name in ("manager", "agent", "netproxy", "DNS"))
+        pid for pid, process in before[-1][role].processes.items() if process.component in DAEMONS
     }
     restarts = len(daemons - after[-1][role].processes.keys())
     yield Row(f"{role}: restarted daemons", "", restarts, aim="0", is_ok=not restarts)
@@ -125,8 +122,7 @@ def _report(role: str, before: Samples, during: Samples, after: Samples) -> Iter
         halfway = statistics.median(memory[: len(memory) // 2][-window:])
         final = statistics.median(memory[-window:])
         row = Row(f"{label}: final PSS", "MB", final, "halfway", halfway)
-        # The manager's buffers take longer to fill than the benchmark runs.
-        yield with_max_ratio(row, None if component == f"{SKEP} manager" else MAX_GROWTH)
+        yield with_max_ratio(row, MAX_GROWTH)
 
 
 def main() -> None:

@@ -14,6 +14,7 @@ from bench.machine import memory_mb
 from tests.support.testmachines import list_pids, machine_cgroup
 
 SKEP, DOCKER = "Skep", "Docker"
+DAEMONS = tuple(f"{SKEP} {name}" for name in ("manager", "agent", "netproxy", "DNS"))
 _MODULES = {
     "skep.manager.main": "manager",
     "skep.worker.main": "agent",
@@ -31,6 +32,8 @@ class Process:
 
     component: str
     pss_mb: float
+    anonymous_mb: float
+    """The part of the PSS that is not mapped from files, which the kernel cannot reclaim."""
     cpu_s: float
     descriptors: int
     threads: int
@@ -96,9 +99,11 @@ def take_sample(machine: str) -> Sample:
 def _read_process(pid: int, machine_namespace: str) -> Process:
     path = Path(f"/proc/{pid}")
     arguments = (path / "cmdline").read_text(errors="replace").split("\0")
+    memory = memory_mb(pid)
     return Process(
         classify(arguments, is_in_container=os.readlink(path / "ns/pid") != machine_namespace),
-        pss_mb=memory_mb(pid).get("Pss", 0.0),
+        pss_mb=memory.get("Pss", 0.0),
+        anonymous_mb=memory.get("Pss_Anon", 0.0),
         # The clock that clock_getcpuclockid(3) returns. The ticks in /proc are too coarse.
         cpu_s=time.clock_gettime(~pid << 3 | 2),
         descriptors=len(os.listdir(path / "fd")),
