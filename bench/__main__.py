@@ -24,7 +24,7 @@ ROOT = Path(__file__).parent.parent
 RESULTS_FILE = Path(__file__).with_name("figures.json")
 NAMES = (
     *("cli", "cluster", "rollout", "switchover", "failover", "schedule", "autoscale", "neighbours"),
-    *("store", "storage", "steady", "swarm", "swarm.growth", "swarm.mass_loss"),
+    *("store", "storage", "steady", "swarm", "swarm.changes", "swarm.growth", "swarm.mass_loss"),
     *("net", "paths", "mesh", "changes", "dns", "ingress", "canary", "sleep"),
     *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "logs", "ui"),
     "ssh",

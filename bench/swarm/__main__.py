@@ -20,19 +20,29 @@ from pathlib import Path
 
 from bench.net.load import cpu_s
 from bench.report import Effort, Row, at_most, iterate_async, percentile, run, skipped
-from bench.swarm.board import Slot, TaskTracker
-from bench.swarm.processes import Size, Swarm, leader_of, memory_kb, pinned, spec_of, start, until
+from bench.swarm import real
+from bench.swarm.beside import compare, measure_build
+from bench.swarm.board import NodeTracker, Slot, TaskTracker, slot_of
+from bench.swarm.processes import (
+    DEADLINE_S,
+    Size,
+    Swarm,
+    leader_of,
+    memory_kb,
+    pinned,
+    size_for,
+    start,
+    until,
+)
+from bench.swarm.workload import Workload, deploy_stacks, wait_for_stacks
 from skep.client.cluster import Cluster, connect
-from skep.domain.base import replace
-from skep.domain.spec.service import ServiceSpec
 from tests.support.managers import Managers
 
 IDLE_S = 20.0
 SCHEDULING_AIM_S, LOSS_AIM_S = 0.4, 8.0
 IDLE_AIM, TASK_AIM_KB = 10.0, 6.0
-FULL = Size(managers=3, workers=1000, services=300, tasks=30_000, rolled=100, lost=60, clients=50)
-QUICK = Size(managers=3, workers=50, services=10, tasks=500, rolled=5, lost=5, clients=5)
-ONCE = Size(managers=3, workers=3, services=2, tasks=4, rolled=1, lost=1, clients=1)
+WORKERS, QUICK_WORKERS = 1000, 50
+ONCE = Size(managers=3, workers=3, services=6, tasks=6, rolled=1, lost=1, clients=1)
 
 
 @dataclass(frozen=True)
@@ -59,20 +69,29 @@ class LeaderChange:
 
 async def measure(size: Size, directory: Path, idle_s: float) -> AsyncGenerator[Row, None]:
     """Run all phases in sequence."""
-    with Managers(directory, size.managers, [pinned(0)] * size.managers) as managers:
-        swarm = Swarm(size, directory, managers)
-        try:
-            async with connect(managers.addresses, identity=managers.admin) as cluster:
-                async for row in _phases(swarm, cluster, idle_s):
-                    yield row
-        finally:
-            swarm.close()
+    with (
+        Managers(directory, size.managers, [pinned(0)] * size.managers) as managers,
+        Swarm(size, directory, managers) as swarm,
+    ):
+        swarm.wait_started()
+        await swarm.wait_for_sessions(0)
+        async with (
+            connect(managers.addresses, identity=managers.admin, deadline_s=DEADLINE_S) as cluster,
+            real.serving(directory, managers, cluster) as service,
+            NodeTracker(cluster).watching() as nodes,
+        ):
+            async for row in _phases(swarm, service, idle_s):
+                yield row
+            yield service.finish()
+            for row in await nodes.list_rows(swarm.failed, elections=1):
+                yield row
 
 
-async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerator[Row, None]:
-    size = swarm.size
-    swarm.wait_started()
-    await swarm.wait_for_sessions(0)
+async def _phases(
+    swarm: Swarm, service: real.RealService, idle_s: float
+) -> AsyncGenerator[Row, None]:
+    size, cluster, workload = swarm.size, service.cluster, Workload(swarm.size)
+    await workload.start_routers(swarm, cluster)
     leader = await leader_of(cluster)
     pid = swarm.managers.pid(leader)
     used = cpu_s([pid])
@@ -91,11 +110,11 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
             "--managers",
             *swarm.managers.addresses,
             "--services",
-            *(f"s{number}" for number in range(size.rolled, size.services)),
+            *(f"s{number}_api" for number in range(workload.stacks)),
         )
         try:
             change = LeaderChange()
-            async for row in _measure_disruptions(swarm, cluster, board, change):
+            async for row in _measure_disruptions(swarm, service, board, change):
                 yield row
             output, _ = clients.communicate()
             for row in _api_rows(output, change):
@@ -109,17 +128,16 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
 async def _measure_creation(
     swarm: Swarm, cluster: Cluster, board: TaskTracker, pid: int
 ) -> AsyncGenerator[Row, None]:
-    """Create all tasks at once and measure their startup."""
-    size, memory, used = swarm.size, memory_kb(pid), cpu_s([pid])
-    replicas = size.tasks // size.services
+    """Deploy all stacks and measure their startup."""
+    workload = Workload(swarm.size)
+    specs, count = workload.read_stacks(workload.stacks, 1), workload.tasks
+    memory, used = memory_kb(pid), cpu_s([pid])
     start_time = time.monotonic()
     first = asyncio.create_task(until(lambda: board.running() > 0))
-    await asyncio.gather(
-        *(cluster.services.create(spec_of(n, replicas)) for n in range(size.services))
-    )
-    await until(lambda: board.running() >= replicas * size.services)
+    await deploy_stacks(cluster, specs)
+    await until(lambda: board.running() >= count)
     last, spent = time.monotonic() - start_time, cpu_s([pid]) - used
-    count = replicas * size.services
+    await wait_for_stacks(cluster, specs)
     yield Row(f"{count} tasks: until the first is running", "s", await first)
     yield Row(f"{count} tasks: until all are running", "s", last)
     yield Row("task creation: leader CPU time per task", "ms", 1000 * spent / count)
@@ -135,20 +153,16 @@ async def _measure_creation(
 
 
 async def _measure_disruptions(
-    swarm: Swarm, cluster: Cluster, board: TaskTracker, change: LeaderChange
+    swarm: Swarm, service: real.RealService, board: TaskTracker, change: LeaderChange
 ) -> AsyncGenerator[Row, None]:
     """Measure updates, node failures and a leader failure while clients call the API."""
-    size = swarm.size
+    size, cluster = swarm.size, service.cluster
+    specs = Workload(size).read_stacks(size.rolled, 2)
     board.delays_s.clear()
     start_time = time.monotonic()
-    rolled = [f"s{number}" for number in range(size.rolled)]
-    services = await asyncio.gather(
-        *(cluster.services.change(ref, _next_release) for ref in rolled)
-    )
-    revisions = {service.id: service.revision for service in services}
-    replicas = size.tasks // size.services
-    await until(lambda: board.updated(revisions) >= replicas * len(rolled))
-    yield Row(f"{size.rolled} services updated concurrently", "s", time.monotonic() - start_time)
+    await asyncio.gather(deploy_stacks(cluster, specs), service.deploy())
+    await wait_for_stacks(cluster, specs)
+    yield Row(f"{size.rolled} stacks updated concurrently", "s", time.monotonic() - start_time)
     # Wait for old tasks to stop, which loads the workers' core as much as starting new tasks.
     await until(lambda: not board.stopping)
     yield Row(
@@ -167,6 +181,7 @@ async def _measure_disruptions(
     sides = {"managers": others, "workers": swarm.pids}
     used_s = {side: cpu_s(pids) for side, pids in sides.items()}
     change.started_at = time.monotonic()
+    swarm.failed.add(leader)
     swarm.managers.send(leader, signal.SIGKILL)
     reconnect_s = await swarm.wait_for_sessions(term + 1)
     change.finished_at = time.monotonic()
@@ -219,15 +234,19 @@ async def _fail_node(
     `missing` holds the slots of all failed nodes.
     """
     await asyncio.sleep(after_s)
-    # Ignore the extra slot that the clients keep adding and removing.
-    replicas = swarm.size.tasks // swarm.size.services
-    slots = {slot for slot in board.on_node(name) if slot[1] <= replicas}
+    # A database stays with its volume, and the clients keep adding and removing an extra slot.
+    replicas = Workload(swarm.size).replicas | {"db": 0}
+    slots = {
+        slot_of(task)
+        for task in board.on_node(name)
+        if task.slot <= replicas[task.service_name.rpartition("_")[2]]
+    }
     # If a replacement's node also fails, the slot is timed from that second failure.
     for pending in missing.values():
         pending -= slots
     missing[name] = slots
     swarm.send_command(f"lose {name}")
-    swarm.names.remove(name)
+    swarm.failed.add(name)
     board.lost.add(name)
     took_s = await until(lambda: board.are_rescheduled(slots, name))
     return NodeFailure(took_s, is_repeated=not slots.isdisjoint(board.lost_again))
@@ -252,30 +271,29 @@ def _api_rows(output: str, change: LeaderChange) -> Iterator[Row]:
     yield Row("API, failed calls", "", report["failures"])
 
 
-def _next_release(spec: ServiceSpec) -> ServiceSpec:
-    run = replace(spec.task.run, env=(("RELEASE", "2"),))
-    return replace(spec, task=replace(spec.task, run=run))
-
-
 def main() -> None:
     """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(add_help=False)
-    for field in dataclasses.fields(Size):
-        counts = ", ".join(str(getattr(size, field.name)) for size in (FULL, QUICK, ONCE))
-        parser.add_argument(f"--{field.name}", type=int, help=f"default: {counts} with --once")
-    args, _ = parser.parse_known_args()
-    overrides = {name: count for name, count in vars(args).items() if count is not None}
+    for name, count in dataclasses.asdict(size_for(WORKERS)).items():
+        parser.add_argument(f"--{name}", type=int, help=f"default: {count}, for {WORKERS} workers")
+    parser.add_argument("--beside", metavar="COMMIT", help="an earlier build to compare with")
+    options = vars(parser.parse_known_args()[0])
+    build = options.pop("beside")
+    overrides = {name: count for name, count in options.items() if count is not None}
 
     def rows(effort: Effort) -> Iterator[Row]:
+        flags = [f"--{name}={count}" for name, count in overrides.items()]
+        peers = measure_build(build, "bench.swarm", effort, flags) if build else {}
         if effort is not Effort.ONCE:
             os.sched_setaffinity(0, {1 % (os.cpu_count() or 1)})
         # Garbage collection would repeatedly scan all tasks, taking CPU time from the workers.
         gc.disable()
-        size = dataclasses.replace(effort.select(FULL, QUICK, ONCE), **overrides)
+        full, quick = (size_for(overrides.get("workers", n)) for n in (WORKERS, QUICK_WORKERS))
+        size = dataclasses.replace(effort.select(full, quick, ONCE), **overrides)
+        idle_s = effort.select(IDLE_S, IDLE_S, 0.1)
         with tempfile.TemporaryDirectory() as directory:
-            yield from iterate_async(
-                measure(size, Path(directory), effort.select(IDLE_S, IDLE_S, 0.1))
-            )
+            for row in iterate_async(measure(size, Path(directory), idle_s)):
+                yield compare(row, build, peers.get(row.metric))
 
     run("swarm", "measure a cluster of many simulated workers", rows, parser)
 

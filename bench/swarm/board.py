@@ -1,4 +1,4 @@
-"""Watch all tasks of a cluster, and measure how fast they are scheduled and replaced."""
+"""Watch the tasks and nodes of a cluster, to measure rescheduling and to count node losses."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from bench.report import Row, at_most
 from skep.client.cluster import Cluster
 from skep.domain.base import SECOND_NS, ServiceId
 from skep.domain.messages.control import WatchAction
+from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 
@@ -47,14 +49,14 @@ class TaskTracker:
     @contextlib.asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
         """Watch the cluster for the duration of the context."""
-        watch_task = self._watch_task = asyncio.create_task(self._follow())
+        version = (await self.cluster.info()).version
+        watch_task = self._watch_task = asyncio.create_task(self._follow(version))
         try:
             yield
         finally:
             watch_task.cancel()
 
-    async def _follow(self) -> None:
-        version = (await self.cluster.info()).version
+    async def _follow(self, version: int) -> None:
         async for event in self.cluster.watch(from_version=version, kinds=("task",)):
             if event.is_resync:
                 self.resyncs += 1
@@ -117,10 +119,10 @@ class TaskTracker:
         if self._watch_task is not None and self._watch_task.done():
             self._watch_task.result()
 
-    def on_node(self, node_id: str) -> set[Slot]:
-        """Return the slots that are assigned to a node."""
+    def on_node(self, node_id: str) -> list[Task]:
+        """Return the tasks that are assigned to a node."""
         node_tasks = (task for task in self.tasks.values() if task.node_id == node_id)
-        return {slot_of(task) for task in node_tasks if task.is_wanted and not task.is_terminal}
+        return [task for task in node_tasks if task.is_wanted and not task.is_terminal]
 
     def are_rescheduled(self, slots: set[Slot], node_id: str) -> bool:
         """Return whether all the slots are running on other nodes."""
@@ -129,6 +131,52 @@ class TaskTracker:
             any(task.node_id != node_id for task in self.serving.get(slot, {}).values())
             for slot in slots
         )
+
+
+@dataclass
+class NodeTracker:
+    """The node losses and elections since the watch started."""
+
+    cluster: Cluster
+    losses: Counter[str] = field(default_factory=Counter)
+    """How often each node was marked down."""
+    suspected: set[str] = field(default_factory=set)
+    """The nodes that were marked down or unresponsive."""
+    _term: int = 0
+
+    @contextlib.asynccontextmanager
+    async def watching(self) -> AsyncIterator[NodeTracker]:
+        """Watch the cluster for the duration of the context."""
+        info = await self.cluster.info()
+        self._term, watch_task = info.term, asyncio.create_task(self._follow(info.version))
+        try:
+            yield self
+            if watch_task.done():
+                watch_task.result()
+        finally:
+            watch_task.cancel()
+
+    async def _follow(self, version: int) -> None:
+        down: set[str] = set()
+        async for event in self.cluster.watch(from_version=version, kinds=("node",)):
+            nodes = await self.cluster.nodes.list() if event.is_resync else (event.node,)
+            for node in filter(None, nodes):
+                if node.is_unresponsive or node.state is NodeState.DOWN:
+                    self.suspected.add(node.id)
+                if node.state is not NodeState.DOWN:
+                    down.discard(node.id)
+                elif node.id not in down:
+                    down.add(node.id)
+                    self.losses[node.id] += 1
+
+    async def list_rows(self, failed: set[str], elections: int) -> list[Row]:
+        """Return the rows for the losses of other nodes than `failed`, and for the elections."""
+        term = (await self.cluster.info()).term
+        names = sorted(self.suspected - failed)
+        return [
+            replace(at_most("false node losses", "", len(names), 0), note=" ".join(names[:5])),
+            at_most("elections", "", term - self._term, elections),
+        ]
 
 
 def is_serving(task: Task) -> bool:

@@ -20,10 +20,9 @@ from random import Random
 
 from bench.net.load import cpu_s
 from bench.report import Effort, Row, at_most, iterate_async, run
-from bench.swarm.board import TaskTracker
+from bench.swarm.board import NodeTracker, TaskTracker
 from bench.swarm.processes import Size, Swarm, leader_of, pinned, spec_of, until
-from skep.client.cluster import Cluster, connect
-from skep.domain.rows.nodes import NodeState
+from skep.client.cluster import connect
 from tests.support.managers import Managers
 
 FULL = Size(managers=3, workers=1000, services=300, tasks=30_000, rolled=0, lost=900, clients=0)
@@ -60,19 +59,20 @@ async def _measure(directory: Path, size: Size, is_brief: bool) -> AsyncGenerato
                 swarm.wait_started()
                 await swarm.wait_for_sessions(0)
                 board, replicas = TaskTracker(cluster), size.tasks // size.services
-                async with board.watching():
+                async with board.watching(), NodeTracker(cluster).watching() as nodes:
                     for number in range(size.services):
                         await cluster.services.create(spec_of(number, replicas))
                     await until(lambda: board.running() >= replicas * size.services)
-                    for row in await _cut_and_restore(swarm, cluster, board, is_brief):
+                    for row in await _cut_and_restore(swarm, board, nodes.losses, is_brief):
                         yield row
         finally:
             swarm.close()
 
 
 async def _cut_and_restore(
-    swarm: Swarm, cluster: Cluster, board: TaskTracker, is_brief: bool
+    swarm: Swarm, board: TaskTracker, losses: Counter[str], is_brief: bool
 ) -> list[Row]:
+    cluster = board.cluster
     info, lost = await cluster.info(), Random(0).sample(swarm.names, swarm.size.lost)
     survivors = {*swarm.names} - {*lost}
     served = {task.service_id for task in board.tasks.values() if task.node_id in survivors}
@@ -81,8 +81,6 @@ async def _cut_and_restore(
         board.running(),
         {*board.tasks},
     )
-    losses = Counter[str]()
-    counting = asyncio.create_task(_count_losses(cluster, info.version, losses))
     cut_at, used_s = time.monotonic(), cpu_s([pid])
     swarm.send_command(f"cut {' '.join(lost)}")
     await until(lambda: len(losses) >= len(lost))
@@ -94,9 +92,6 @@ async def _cut_and_restore(
     await until(lambda: board.running() >= count and not board.stopping)
     converged_s, return_cpu_s = time.monotonic() - restored_at, cpu_s([pid]) - used_s - away_cpu_s
     await asyncio.sleep(0.0 if is_brief else WATCH_S)
-    if counting.done():
-        counting.result()
-    counting.cancel()
     return [
         Row(f"{len(lost)} workers cut off: until all are marked down", "s", down_s),
         Row("leader CPU time during the cut", "s", away_cpu_s),
@@ -109,19 +104,6 @@ async def _cut_and_restore(
             "replacement tasks", "", len(board.created - tasks), swarm.size.services - len(served)
         ),
     ]
-
-
-async def _count_losses(cluster: Cluster, version: int, losses: Counter[str]) -> None:
-    """Count how often each node is marked down."""
-    down: set[str] = set()
-    async for event in cluster.watch(from_version=version, kinds=("node",)):
-        nodes = await cluster.nodes.list() if event.is_resync else filter(None, (event.node,))
-        for node in nodes:
-            if node.state is not NodeState.DOWN:
-                down.discard(node.id)
-            elif node.id not in down:
-                down.add(node.id)
-                losses[node.id] += 1
 
 
 if __name__ == "__main__":

@@ -19,8 +19,11 @@ from tests.support.managers import Managers
 
 POLL_S = 0.1
 PHASE_LIMIT_S = 1800.0
-# A worker uses up to six sockets, and some machines limit a process to 20,000.
-WORKERS_PER_PROCESS = 2500
+# The deadline of API calls, which wait behind the deploys of the whole workload.
+DEADLINE_S = 120.0
+# A worker uses up to eight sockets, and some machines limit a process to 20,000.
+WORKERS_PER_PROCESS = 2000
+TASKS_PER_WORKER = 30
 
 
 @dataclass(frozen=True)
@@ -32,10 +35,24 @@ class Size:
     services: int
     tasks: int
     rolled: int
-    """Number of services to update concurrently."""
+    """Number of stacks to update concurrently."""
     lost: int
     """Number of nodes to fail."""
     clients: int
+
+
+def size_for(workers: int) -> Size:
+    """Return the size of a run with this many workers, which have a stack for every ten."""
+    stacks = max(2, workers // 10)
+    return Size(
+        managers=3,
+        workers=workers,
+        services=3 * stacks,
+        tasks=TASKS_PER_WORKER * workers,
+        rolled=stacks,
+        lost=max(1, workers * 6 // 100),
+        clients=max(1, workers // 20),
+    )
 
 
 class Swarm:
@@ -46,6 +63,8 @@ class Swarm:
         self.managers = managers
         identities = managers.identities
         self.names = [f"w{number}" for number in range(size.workers)]
+        self.failed: set[str] = set()
+        """The workers and managers that were failed on purpose."""
         self._workers: list[subprocess.Popen[str]] = []
         for first in range(0, size.workers, WORKERS_PER_PROCESS):
             identities.directory = directory / f"workers-{first}"
@@ -55,6 +74,23 @@ class Swarm:
             # measurements. At nice 10, the clients would make them miss heartbeats.
             arguments = ("bench.swarm.workers", str(identities.directory), *managers.addresses)
             self._workers.append(start(*arguments, prefix=("nice", "-n", "5")))
+
+    def __enter__(self) -> Swarm:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def manager_pids(self) -> list[int]:
+        """PIDs of the managers, which must all be running."""
+        return [self.managers.pid(name) for name in self.managers.names]
+
+    def read_traffic(self) -> dict[str, float]:
+        """Return the "frames", "bytes" and "streams" of the simulated netproxies so far."""
+        columns = zip(*(line.split() for line in self.send_command("traffic")), strict=True)
+        totals = (sum(map(float, column)) for column in columns)
+        return dict(zip(("frames", "bytes", "streams"), totals, strict=True))
 
     @property
     def pids(self) -> list[int]:
@@ -75,7 +111,10 @@ class Swarm:
         ]
 
     async def wait_for_sessions(self, term: int) -> float:
-        """Wait until all workers have a session in `term` or later. Return the elapsed seconds."""
+        """Wait until all workers have an endpoint stream, and a session in `term` or later.
+
+        Returns the elapsed seconds.
+        """
         return await until(lambda: {*self.send_command(f"lacking {term}")} == {"0"})
 
     def wait_started(self) -> None:

@@ -24,7 +24,7 @@ _LEADER = re.compile(rb"skep-leader.([\d.]+:\d{4})", re.DOTALL)
 
 
 class LightTransport:
-    """The subset of `skep.runtime.env.Transport` that a worker session uses."""
+    """The subset of `skep.runtime.env.Transport` that simulated workers use."""
 
     def __init__(self, credentials: Credentials, link: Link) -> None:
         self._link = link
@@ -52,9 +52,22 @@ class _Channel:
         self._connection: Connection | None = None
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
-        raise NotImplementedError
+        connection = await self._connect(deadline_s)
+        responses: asyncio.Queue[bytes | None] = asyncio.Queue()
+        connection.call(method, request, responses.put_nowait)
+        try:
+            async with asyncio.timeout(deadline_s):
+                response = await responses.get()
+        except TimeoutError:
+            raise CallError(Code.DEADLINE_EXCEEDED, f"{self._address}: timed out") from None
+        if response is None:
+            raise CallError(Code.UNAVAILABLE, f"{self._address}: {connection.trailers!r}")
+        return response
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
+        return _Stream(self._address, await self._connect(deadline_s), method, self._link)
+
+    async def _connect(self, deadline_s: float) -> Connection:
         if self._link.is_cut:
             await asyncio.sleep(deadline_s)
             raise CallError(Code.UNAVAILABLE, f"{self._address}: timed out")
@@ -64,7 +77,7 @@ class _Channel:
                     self._connection = await connect(self._address, self._tls)
             except OSError as error:
                 raise CallError(Code.UNAVAILABLE, f"{self._address}: {error!r}") from None
-        return _Stream(self._address, self._connection, method, self._link)
+        return self._connection
 
     async def close(self) -> None:
         if self._connection is not None and self._link.is_cut:

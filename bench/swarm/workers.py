@@ -1,10 +1,12 @@
 """Simulated workers: many real agents in one process, each with its own certificate.
 
-The engine, the disk and the gRPC client are replaced. Tasks have no processes, so one core can run
-thousands of workers. Commands are read from standard input, one per line, and each produces one
-line of output:
+The engine, the disk, the gRPC client, the netproxy and the metrics are simulated. Like a real node,
+each worker has separate connections for its session, its endpoint stream and its metrics history.
+Commands are read from standard input, one per line, and each produces one line of output:
 
-    lacking TERM   print 1 if any worker has no session in TERM or later, otherwise 0
+    lacking TERM   print 1 if any worker has no session in TERM or later, or no endpoint stream
+    traffic        print the frames, bytes and number of all endpoint streams so far
+    route NAME H   add the host H of a service to the routers' metrics
     lose NAME      stop a worker as if its machine had lost power
     cut NAME...    cut workers off from the managers, without notice
     restore        end all cuts
@@ -18,21 +20,28 @@ import gc
 import logging
 import resource
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from ipaddress import IPv4Address
 from pathlib import Path
+from random import Random
 
 import uvloop
 
 from bench.swarm.link import Link, LinkSockets
 from bench.swarm.machine import MemoryDisk, SimulatedEngine
+from bench.swarm.meter import SimulatedMeter, read_counters
+from bench.swarm.netproxy import SimulatedNetproxy, Traffic
 from bench.swarm.transport import LightTransport
+from skep import __version__
 from skep.domain.base import SECOND_NS, NodeId
-from skep.domain.rows.nodes import NodeDescription
+from skep.domain.rows.nodes import BOOT_ATTRIBUTE, RELEASE_ATTRIBUTE, NodeDescription
 from skep.identity.adapters.credentials import Credentials
 from skep.runtime.env import real_env
+from skep.worker.adapters.recorder import Recorder
 from skep.worker.agent.actor import AgentConfig, AgentRuntime
 from skep.worker.agent.agent import Agent
+from skep.worker.images.managers import ManagerClient
 from skep.worker.logs.lazy import LazyLogStore
 from tests.sim.cluster.copies import SimCopyStore
 from tests.sim.cluster.volumes import MachineVolumes
@@ -41,35 +50,82 @@ from tests.sim.environment.log_files import SimLogFiles
 # Limit concurrent starts, because all workers share one core.
 STARTING_AT_ONCE = 32
 START_PERIOD_S = 0.005
+FIRST_ADDRESS = IPv4Address("192.168.0.1")
+
+
+class Worker:
+    """One simulated node."""
+
+    def __init__(
+        self, identity: Path, managers: tuple[str, ...], routes: Sequence[tuple[str, str]]
+    ) -> None:
+        credentials = Credentials(identity)
+        self.name = name = credentials.identity.name
+        self.link = link = Link()
+        env = real_env(name, LightTransport(credentials, link), MemoryDisk(), LinkSockets(link))
+        config = _configure_agent(credentials, managers)
+        volumes = SimCopyStore(MachineVolumes(name, {}), "process", ("process",))
+        runtime = AgentRuntime(
+            {"process": SimulatedEngine(env)},
+            log_store=LazyLogStore(env, SimLogFiles(env.disk)),
+            copies={"process": volumes},
+            read_metrics=read_counters,
+        )
+        self._agent = agent = Agent(env, config, runtime, self._print_error)
+        ids = config.cluster_id, config.node_id
+        self.netproxy = SimulatedNetproxy(env, ids, config.description.address, managers)
+        meter = SimulatedMeter(Random(name), lambda: agent.tasks, routes)
+        recorder = Recorder(env, ManagerClient(env, lambda: managers), meter.read)
+        agent.start()
+        self.netproxy.start()
+        self._recording = env.spawn("history", agent.run_once_confirmed(recorder.run))
+
+    def _print_error(self, error: BaseException) -> None:
+        print(f"{self.name}: {error!r}", file=sys.stderr, flush=True)
+
+    def is_connected(self, term: int) -> bool:
+        """Return whether the worker has a session in this term or later, and an endpoint stream."""
+        core = self._agent.view.core
+        has_session = core is not None and core.session_id is not None and core.highest_term >= term
+        return has_session and self.netproxy.is_synced
+
+    async def lose(self) -> None:
+        """Stop without closing any connection."""
+        self.link.is_cut = True
+        self.netproxy.stop()
+        self._recording.cancel()
+        await self._agent.stop()
 
 
 @dataclass
 class Swarm:
     """All workers of this process, by name."""
 
-    agents: dict[str, Agent] = field(default_factory=dict)
-    links: dict[str, Link] = field(default_factory=dict)
-    # Workers not yet seen with a session, by term. Scanning all workers would use 10% of the core.
+    workers: dict[str, Worker] = field(default_factory=dict)
+    traffic: Traffic = field(default_factory=Traffic)
+    routes: list[tuple[str, str]] = field(default_factory=list)
+    # Workers not yet seen connected, by term. Scanning all workers would use 10% of the core.
     _pending: dict[int, list[str]] = field(default_factory=dict)
+    # Garbage collection would close the connections of lost workers.
+    _lost: list[Worker] = field(default_factory=list)
 
     async def start(self, identities: Iterable[Path], managers: tuple[str, ...]) -> None:
         """Start one worker per identity, named after the identity."""
-        starting: list[Agent] = []
+        starting: list[Worker] = []
         for directory in identities:
-            name = directory.name.partition("-")[2]
-            agent = _agent(directory, managers, self.links.setdefault(name, Link()))
-            agent.start()
-            self.agents[name] = agent
-            starting.append(agent)
+            worker = Worker(directory, managers, self.routes)
+            worker.netproxy.traffic = self.traffic
+            self.workers[worker.name] = worker
+            starting.append(worker)
             while len(starting) >= STARTING_AT_ONCE:
                 await asyncio.sleep(START_PERIOD_S)
-                starting = [pending for pending in starting if not _has_session(pending, 0)]
+                starting = [pending for pending in starting if not pending.is_connected(0)]
 
     def _has_pending(self, term: int) -> bool:
-        """Return whether any worker that had no session in this term still has none."""
-        names = self._pending[term] = self._pending.get(term) or list(self.agents)
+        """Return whether any worker that was not connected in this term still is not."""
+        names = self._pending[term] = self._pending.get(term) or list(self.workers)
         while names and (
-            names[-1] not in self.agents or _has_session(self.agents[names[-1]], term)
+            names[-1] not in self.workers or self.workers[names[-1]].is_connected(term)
         ):
             names.pop()
         return bool(names)
@@ -80,56 +136,45 @@ class Swarm:
             case ["lacking", term]:
                 # The second call rescans all workers, in case one has lost its session again.
                 return str(int(self._has_pending(int(term)) or self._has_pending(int(term))))
+            case ["traffic"]:
+                return f"{self.traffic.frames} {self.traffic.size_bytes} {self.traffic.streams}"
+            case ["route", service, host]:
+                self.routes.append((service, host))
             case ["lose", name]:
-                if name in self.agents:
-                    await self.agents.pop(name).stop()
-                return name
+                if name in self.workers:
+                    self._lost.append(self.workers.pop(name))
+                    await self._lost[-1].lose()
             case ["cut", *names]:
-                for name in self.links.keys() & names:
-                    self.links[name].is_cut = True
-                return "cut"
+                for name in self.workers.keys() & names:
+                    self.workers[name].link.is_cut = True
             case ["restore"]:
-                for link in self.links.values():
-                    link.restore()
-                return "restored"
-        raise ValueError(command)
+                for worker in self.workers.values():
+                    worker.link.restore()
+            case _:
+                raise ValueError(command)
+        return "done"
 
 
-def _has_session(agent: Agent, term: int) -> bool:
-    core = agent.view.core
-    return core is not None and core.session_id is not None and core.highest_term >= term
-
-
-def _agent(identity: Path, managers: tuple[str, ...], link: Link) -> Agent:
-    credentials = Credentials(identity)
+def _configure_agent(credentials: Credentials, managers: tuple[str, ...]) -> AgentConfig:
     name = credentials.identity.name
-    env = real_env(name, LightTransport(credentials, link), MemoryDisk(), LinkSockets(link))
-    config = AgentConfig(
+    return AgentConfig(
         name=name,
         node_id=NodeId(name),
         cluster_id=credentials.identity.cluster_id,
         description=NodeDescription(
             hostname=name,
-            address="192.0.2.1",
+            address=str(FIRST_ADDRESS + int(name.removeprefix("w"))),
             os="linux",
             arch="x86_64",
             cpu_nano=64 * SECOND_NS,
             memory_bytes=256 << 30,
             engines=("process",),
+            attributes=((RELEASE_ATTRIBUTE, __version__), (BOOT_ATTRIBUTE, f"boot-{name}")),
+            plane="kernel",
         ),
         managers=managers,
+        router="/run/skep/router",
     )
-
-    def on_error(error: BaseException) -> None:
-        print(f"{name}: {error!r}", file=sys.stderr, flush=True)
-
-    volumes = SimCopyStore(MachineVolumes(name, {}), "process", ("process",))
-    runtime = AgentRuntime(
-        {"process": SimulatedEngine(env)},
-        log_store=LazyLogStore(env, SimLogFiles(env.disk)),
-        copies={"process": volumes},
-    )
-    return Agent(env, config, runtime, on_error)
 
 
 async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:
