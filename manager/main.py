@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import gc
 import logging
 import random
 import resource
@@ -54,7 +53,7 @@ from skep.manager.database.raft.core.model import DiskFailed, RemovedFromCluster
 from skep.manager.database.raft.replica import StateFailed
 from skep.manager.database.raft.storage.keystore import KeyStore
 from skep.manager.orchestration.identity.permissions import SERVICES
-from skep.manager.server.adapters import metrics, unlocking
+from skep.manager.server.adapters import garbage, metrics, unlocking
 from skep.manager.server.adapters.addresses import (
     ExtraAddresses,
     MultihomedDatagrams,
@@ -174,11 +173,6 @@ def _raise_open_file_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, desired), hard))
 
 
-# Allocations between garbage collections. With the default of 700, most objects of a large update
-# are still live at each collection, which caused a full collection every ten seconds (0.1 s for
-# 30,000 tasks).
-GC_THRESHOLD = 20_000
-
 # A frame between managers may contain the largest message that a client can send or receive.
 LINK_FRAME_BYTES = 2 * MESSAGE_LIMIT_BYTES
 
@@ -243,9 +237,8 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     telemetry.watch_certificate(credentials)
     telemetry.watch_gc()
     lock_code()
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(GC_THRESHOLD, 10, 10)
+    garbage.configure()
+    env.spawn("garbage", garbage.collect_periodically(env))
     log.info("manager=%s control=%s raft=%s", config.name, node.address, config.raft)
     code = await exit_code
     try:
