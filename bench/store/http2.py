@@ -39,7 +39,7 @@ class Connection(asyncio.Protocol):
         self._heads: dict[str, bytes] = {}
         self._next_stream = 1
         self._callbacks: dict[int, ResponseCallback] = {}
-        self._partial: dict[int, bytes] = {}
+        self._partial: dict[int, bytearray] = {}
         self._streaming: set[int] = set()
         self._buffer = b""
         self._window = WINDOW_BYTES
@@ -59,6 +59,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all open calls."""
         self.is_closed = True
+        self._buffer, self._partial = b"", {}
         waiting, self._callbacks = self._callbacks, {}
         for callback in waiting.values():
             callback(None)
@@ -154,18 +155,19 @@ class Connection(asyncio.Protocol):
             self._transport.write(_frame(PING, ACK, 0, payload))
 
     def _handle_data(self, stream: int, payload: bytes) -> None:
-        data = self._partial.pop(stream, b"") + payload
+        data = self._partial.pop(stream, None) or bytearray()
+        data += payload
         while stream in self._streaming and len(data) >= 5:
             size = int.from_bytes(data[1:5], "big")
             if len(data) < 5 + size:
                 break
-            self._callbacks[stream](data[5 : 5 + size])
-            data = data[5 + size :]
+            self._callbacks[stream](bytes(data[5 : 5 + size]))
+            del data[: 5 + size]
         if data:
             self._partial[stream] = data
 
     def _end(self, stream: int) -> None:
-        message = self._partial.pop(stream, b"")
+        message = bytes(self._partial.pop(stream, b""))
         self._windows.pop(stream, None)
         callback = self._callbacks.pop(stream, None)
         if callback is not None:

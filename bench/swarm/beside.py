@@ -22,6 +22,7 @@ from bench.report import MISSED, Effort, Row
 
 # This file implements the agent's internal interfaces, so each build retains its own.
 ENGINE_FILE = "machine.py"
+CLIENT_FILE = "bench/store/http2.py"
 
 
 def measure_build(
@@ -37,6 +38,7 @@ def measure_build(
         shutil.copytree(
             ROOT / "bench/swarm", source / "bench/swarm", ignore=ignore, dirs_exist_ok=True
         )
+        shutil.copy(ROOT / CLIENT_FILE, source / CLIENT_FILE)
         flags = effort.select((), ("--quick",), ("--once",))
         rows = {}
         with subprocess.Popen(

@@ -17,13 +17,13 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 from bench.net.load import cpu_s
-from bench.report import Effort, Row, iterate_async, run, with_max_ratio
+from bench.report import Effort, Row, run, with_max_ratio
 from bench.swarm import real
 from bench.swarm.beside import compare, measure_build
 from bench.swarm.board import NodeTracker, TaskTracker
@@ -87,7 +87,16 @@ class Phases:
     windows: dict[str, list[Window]] = field(default_factory=dict)
     _releases: Iterator[int] = field(default_factory=itertools.count)
 
-    async def release(self, name: str) -> None:
+    async def run(self) -> None:
+        """Deploy the two small stacks, let the cluster settle, and run all rounds."""
+        async with self.board.watching():
+            for name in (PRIVATE, PUBLISHED):
+                await self._release(name)
+            await asyncio.sleep(self.schedule.period_s)
+            for name in [*self.schedule.phases] * self.schedule.rounds:
+                await self._measure(name)
+
+    async def _release(self, name: str) -> None:
         """Deploy a new release of a small stack, and wait until the old tasks have stopped."""
         service = describe_service(REPLICAS, next(self._releases), parallelism=1)
         if name == PUBLISHED:
@@ -99,7 +108,7 @@ class Phases:
         await until(lambda: len(board.created) >= count and not board.stopping)
         await wait_for_stacks(self.cluster, [spec])
 
-    async def measure(self, name: str) -> None:
+    async def _measure(self, name: str) -> None:
         """Run one phase."""
         schedule, leader = self.schedule, self.swarm.managers.pid(await leader_of(self.cluster))
         followers = ",".join(str(pid) for pid in self.swarm.manager_pids if pid != leader)
@@ -112,7 +121,7 @@ class Phases:
             not updates
             or (time.monotonic() - started_at) * (updates + 1.5) / updates < schedule.phase_s
         ):
-            await self.release(name)
+            await self._release(name)
             updates += 1
         elapsed_s = time.monotonic() - started_at
         periods = math.ceil(max(elapsed_s, schedule.phase_s) / schedule.period_s)
@@ -156,42 +165,48 @@ def _announce(text: str) -> None:
     print(time.strftime("%H:%M:%S"), text, file=sys.stderr, flush=True)
 
 
-async def _measure(workers: int, schedule: Schedule, directory: Path) -> AsyncGenerator[Row, None]:
+async def _populate(swarm: Swarm, cluster: Cluster) -> None:
+    """Deploy the workload, and only then start the netproxies, which is much faster."""
+    workload, board = Workload(swarm.size), TaskTracker(cluster)
+    _announce(f"phase=deploy stacks={workload.stacks} tasks={workload.tasks}")
+    specs = workload.read_stacks(workload.stacks, 1)
+    async with board.watching():
+        await deploy_stacks(cluster, specs)
+        await until(lambda: board.running() >= workload.tasks)
+    await workload.start_routers(swarm, cluster)
+    _announce("phase=follow")
+    swarm.start_netproxies()
+    await swarm.wait_for_sessions(0)
+    await wait_for_stacks(cluster, specs)
+
+
+async def _measure(workers: int, schedule: Schedule, directory: Path) -> list[Row]:
     size = replace(size_for(workers), lost=0)
-    workload = Workload(size)
     with (
         Managers(directory, size.managers, [pinned(0)] * size.managers) as managers,
         Swarm(size, directory, managers) as swarm,
     ):
         _announce(f"phase=start workers={workers}")
-        swarm.wait_started()
+        swarm.wait_started(has_netproxies=False)
         await swarm.wait_for_sessions(0)
-        async with (
-            connect(managers.addresses, identity=managers.admin, deadline_s=DEADLINE_S) as cluster,
-            real.serving(directory, managers, cluster) as service,
-            NodeTracker(cluster).watching() as nodes,
-        ):
-            _announce(f"phase=deploy stacks={workload.stacks} tasks={workload.tasks}")
-            await workload.start_routers(swarm, cluster)
-            specs = workload.read_stacks(workload.stacks, 1)
-            await deploy_stacks(cluster, specs)
-            await wait_for_stacks(cluster, specs)
-            await service.deploy()
+        async with connect(
+            managers.addresses, identity=managers.admin, deadline_s=DEADLINE_S
+        ) as cluster:
+            await _populate(swarm, cluster)
             phases = Phases(swarm, cluster, TaskTracker(cluster), schedule)
-            async with phases.board.watching():
-                for name in (PRIVATE, PUBLISHED):
-                    await phases.release(name)
-                await asyncio.sleep(schedule.period_s)
-                for name in [*schedule.phases] * schedule.rounds:
-                    await phases.measure(name)
-            _announce("phase=end")
-            for row in (*phases.list_rows(), service.finish(), *await nodes.list_rows(set(), 0)):
-                yield row
+            async with (
+                real.serving(directory, managers, cluster) as service,
+                NodeTracker(cluster).watching() as nodes,
+            ):
+                await phases.run()
+                _announce("phase=end")
+                await service.deploy()
+                return [*phases.list_rows(), service.finish(), *await nodes.list_rows(set(), 0)]
 
 
 def _measure_cluster(workers: int, schedule: Schedule) -> list[Row]:
     with tempfile.TemporaryDirectory() as directory:
-        return list(iterate_async(_measure(workers, schedule, Path(directory))))
+        return asyncio.run(_measure(workers, schedule, Path(directory)))
 
 
 def measure(args: argparse.Namespace, effort: Effort) -> Iterator[Row]:

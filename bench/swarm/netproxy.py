@@ -129,10 +129,13 @@ class SimulatedNetproxy:
         channel = self._env.transport.channel(address)
         try:
             with contextlib.suppress(CallError, StreamBroken):
-                deadline_s = self._selector.dial_deadline_s
-                await self._receive(
-                    number, await channel.open(FOLLOW_METHOD, deadline_s=deadline_s)
+                stream = await channel.open(
+                    FOLLOW_METHOD, deadline_s=self._selector.dial_deadline_s
                 )
+                try:
+                    await self._receive(number, stream)
+                finally:
+                    await stream.close()
         finally:
             await channel.close()
         self._step(selector.StreamFailed(self._env.now(), number, "closed"))
@@ -147,6 +150,8 @@ class SimulatedNetproxy:
             self.traffic.frames += 1
             self.traffic.size_bytes += len(frame)
             update = _DECODER.decode(frame)
+            # Otherwise, every netproxy would retain its last frame.
+            del frame
             if update.query is not None:
                 await stream.send(codec.encode(self._diagnose(update.query)))
             elif update.router is not None:

@@ -117,9 +117,15 @@ class Swarm:
         """
         return await until(lambda: {*self.send_command(f"lacking {term}")} == {"0"})
 
-    def wait_started(self) -> None:
-        """Wait until all workers have started."""
+    def wait_started(self, *, has_netproxies: bool = True) -> None:
+        """Wait until all workers have started, optionally without their netproxies."""
         assert {*self._read_responses()} == {"started"}
+        if has_netproxies:
+            self.start_netproxies()
+
+    def start_netproxies(self) -> None:
+        """Open the workers' endpoint streams."""
+        self.send_command("follow")
 
     def close(self) -> None:
         """Kill the worker processes."""

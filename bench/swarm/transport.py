@@ -92,11 +92,14 @@ class _Stream:
     def __init__(self, peer: str, connection: Connection, method: str, link: Link) -> None:
         self._link = link
         self.peer = peer
+        self._is_closed = False
         self._connection = connection
         self._frames: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._send = connection.open(method, self._deliver)
 
     def _deliver(self, frame: bytes | None) -> None:
+        if self._is_closed:
+            return
         if not self._link.is_cut:
             self._frames.put_nowait(frame)
         else:
@@ -124,4 +127,8 @@ class _Stream:
         raise CallError(Code.FAILED_PRECONDITION, "this manager is not the leader", details)
 
     async def close(self) -> None:
-        """Do nothing: the stream has already finished, or its channel is about to be closed."""
+        """Free the unread frames. The stream has finished, or its channel is about to be closed."""
+        self._is_closed = True
+        while not self._frames.empty():
+            self._frames.get_nowait()
+        self._frames.put_nowait(None)

@@ -4,6 +4,7 @@ The engine, the disk, the gRPC client, the netproxy and the metrics are simulate
 each worker has separate connections for its session, its endpoint stream and its metrics history.
 Commands are read from standard input, one per line, and each produces one line of output:
 
+    follow         start the netproxies
     lacking TERM   print 1 if any worker has no session in TERM or later, or no endpoint stream
     traffic        print the frames, bytes and number of all endpoint streams so far
     route NAME H   add the host H of a service to the routers' metrics
@@ -48,7 +49,7 @@ from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.log_files import SimLogFiles
 
 # Limit concurrent starts, because all workers share one core.
-STARTING_AT_ONCE = 32
+STARTING_AT_ONCE, SYNCING_AT_ONCE = 32, 8
 START_PERIOD_S = 0.005
 FIRST_ADDRESS = IPv4Address("192.168.0.1")
 
@@ -77,17 +78,15 @@ class Worker:
         meter = SimulatedMeter(Random(name), lambda: agent.tasks, routes)
         recorder = Recorder(env, ManagerClient(env, lambda: managers), meter.read)
         agent.start()
-        self.netproxy.start()
         self._recording = env.spawn("history", agent.run_once_confirmed(recorder.run))
 
     def _print_error(self, error: BaseException) -> None:
         print(f"{self.name}: {error!r}", file=sys.stderr, flush=True)
 
-    def is_connected(self, term: int) -> bool:
-        """Return whether the worker has a session in this term or later, and an endpoint stream."""
+    def has_session(self, term: int) -> bool:
+        """Return whether the worker has a session in this term or later."""
         core = self._agent.view.core
-        has_session = core is not None and core.session_id is not None and core.highest_term >= term
-        return has_session and self.netproxy.is_synced
+        return core is not None and core.session_id is not None and core.highest_term >= term
 
     async def lose(self) -> None:
         """Stop without closing any connection."""
@@ -106,6 +105,7 @@ class Swarm:
     routes: list[tuple[str, str]] = field(default_factory=list)
     # Workers not yet seen connected, by term. Scanning all workers would use 10% of the core.
     _pending: dict[int, list[str]] = field(default_factory=dict)
+    _has_netproxies: bool = False
     # Garbage collection would close the connections of lost workers.
     _lost: list[Worker] = field(default_factory=list)
 
@@ -119,14 +119,27 @@ class Swarm:
             starting.append(worker)
             while len(starting) >= STARTING_AT_ONCE:
                 await asyncio.sleep(START_PERIOD_S)
-                starting = [pending for pending in starting if not pending.is_connected(0)]
+                starting = [pending for pending in starting if not pending.has_session(0)]
+
+    async def _start_netproxies(self) -> None:
+        starting: list[SimulatedNetproxy] = []
+        for worker in self.workers.values():
+            worker.netproxy.start()
+            starting.append(worker.netproxy)
+            while len(starting) >= SYNCING_AT_ONCE:
+                await asyncio.sleep(START_PERIOD_S)
+                starting = [pending for pending in starting if not pending.is_synced]
+        self._has_netproxies = True
+
+    def _is_connected(self, name: str, term: int) -> bool:
+        if (worker := self.workers.get(name)) is None:
+            return True
+        return worker.has_session(term) and (worker.netproxy.is_synced or not self._has_netproxies)
 
     def _has_pending(self, term: int) -> bool:
         """Return whether any worker that was not connected in this term still is not."""
         names = self._pending[term] = self._pending.get(term) or list(self.workers)
-        while names and (
-            names[-1] not in self.workers or self.workers[names[-1]].is_connected(term)
-        ):
+        while names and self._is_connected(names[-1], term):
             names.pop()
         return bool(names)
 
@@ -136,6 +149,8 @@ class Swarm:
             case ["lacking", term]:
                 # The second call rescans all workers, in case one has lost its session again.
                 return str(int(self._has_pending(int(term)) or self._has_pending(int(term))))
+            case ["follow"]:
+                await self._start_netproxies()
             case ["traffic"]:
                 return f"{self.traffic.frames} {self.traffic.size_bytes} {self.traffic.streams}"
             case ["route", service, host]:

@@ -26,7 +26,7 @@ ROUTERS = 10
 FIRST_PORT = 20_000
 REAL_LABEL = "real"
 # A first deploy queries every node for its volumes, which must respond within seconds.
-DEPLOYING_AT_ONCE = 8
+DEPLOYING_AT_ONCE = 2
 
 
 @dataclass(frozen=True)
