@@ -234,13 +234,8 @@ async def _fail_node(
     `missing` holds the slots of all failed nodes.
     """
     await asyncio.sleep(after_s)
-    # A database stays with its volume, and the clients keep adding and removing an extra slot.
-    replicas = Workload(swarm.size).replicas | {"db": 0}
-    slots = {
-        slot_of(task)
-        for task in board.on_node(name)
-        if task.slot <= replicas[task.service_name.rpartition("_")[2]]
-    }
+    # A database stays with its volume.
+    slots = {slot_of(task) for task in board.on_node(name) if not task.service_name.endswith("_db")}
     # If a replacement's node also fails, the slot is timed from that second failure.
     for pending in missing.values():
         pending -= slots

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -44,6 +44,8 @@ class TaskTracker:
     resyncs: int = 0
     # Number of serving tasks, by service and revision.
     _counts: Counter[tuple[ServiceId, int]] = field(default_factory=Counter)
+    # IDs of the tasks that should run, by slot.
+    _wanted: defaultdict[Slot, set[str]] = field(default_factory=lambda: defaultdict(set))
     _watch_task: asyncio.Task[None] | None = None
 
     @contextlib.asynccontextmanager
@@ -63,6 +65,7 @@ class TaskTracker:
                 self.tasks.clear()
                 self.serving.clear()
                 self._counts.clear()
+                self._wanted.clear()
                 self.stopping.clear()
                 for task in await self.cluster.tasks.list():
                     self._store(task)
@@ -88,6 +91,8 @@ class TaskTracker:
         self.tasks[task.id] = task
         self.created.add(task.id)
         self._stop_counting(task)
+        if task.is_wanted:
+            self._wanted[slot_of(task)].add(task.id)
         if is_serving(task):
             self.serving.setdefault(slot_of(task), {})[task.id] = task
             self._counts[task.service_id, task.revision] += 1
@@ -97,6 +102,7 @@ class TaskTracker:
             self.stopping.add(task.id)
 
     def _stop_counting(self, task: Task) -> None:
+        self._wanted[slot_of(task)].discard(task.id)
         if (old := self.serving.get(slot_of(task), {}).pop(task.id, None)) is not None:
             self._counts[old.service_id, old.revision] -= 1
 
@@ -125,11 +131,12 @@ class TaskTracker:
         return [task for task in node_tasks if task.is_wanted and not task.is_terminal]
 
     def are_rescheduled(self, slots: set[Slot], node_id: str) -> bool:
-        """Return whether all the slots are running on other nodes."""
+        """Return whether all the slots are running on other nodes, or were scaled away."""
         self._check()
         return all(
             any(task.node_id != node_id for task in self.serving.get(slot, {}).values())
             for slot in slots
+            if self._wanted[slot]
         )
 
 
