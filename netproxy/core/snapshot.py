@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId
+from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.endpoints import (
     Endpoint,
     NetworkEntry,
@@ -39,6 +39,12 @@ class ClusterSnapshot:
     """The failed and lossy paths from this node."""
 
 
+def strip_tasks(service: ServiceEndpoints) -> ServiceEndpoints:
+    """Return the part of a service that stays the same when its tasks change."""
+    split = service.split and replace(service.split, task_ids=())
+    return replace(service, endpoints=(), inactive_endpoints=(), leader_id=None, split=split)
+
+
 # Best first.
 _USABLE_PATHS = (PathState.OK, PathState.LOSSY, PathState.SMALL_ONLY)
 
@@ -52,7 +58,8 @@ def select_backends(
     tasks that are known to be healthy, then the best path. Some task is always returned, so a wrong
     probe result or an expired check cannot make a service unavailable.
     """
-    if not avoided:
+    impaired = {key.node_id for key in avoided}
+    if not impaired or impaired.isdisjoint(endpoint.node_id for endpoint in endpoints):
         return prefer_healthy(endpoints)
     transport = PathTransport.WIREGUARD if network.is_encrypted else PathTransport.VXLAN
     by_rank: dict[tuple[bool, int], list[Endpoint]] = {}

@@ -26,7 +26,7 @@ from skep.domain.rows.datapaths import (
 from skep.explain.datapaths import describe_results
 from skep.netproxy.core.probes import PathKey, Prober
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.paths.core.targets import list_targets
+from skep.netproxy.paths.core.targets import list_targets, may_change_targets
 from skep.netproxy.paths.core.tracker import PERIOD_S, URGENT_PERIOD_S, Path, PathTracker
 from skep.runtime import quarantine
 from skep.runtime.env import Env
@@ -80,7 +80,8 @@ class PathMonitor:
 
     def set_snapshot(self, snapshot: ClusterSnapshot) -> None:
         """Switch to a snapshot that has been applied to the data plane."""
-        self._snapshot, self._has_new_snapshot = snapshot, True
+        self._has_new_snapshot |= may_change_targets(self._snapshot, snapshot)
+        self._snapshot = snapshot
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         """Set the lost nodes. Without a manager (None), all nodes are probed."""

@@ -7,7 +7,7 @@ reachable by address. On an encrypted network, other nodes are reached at their 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 
 from skep.domain.base import NetworkId, NodeId, ServiceId
@@ -128,17 +128,26 @@ class Planner:
         self._changed_vips: dict[VipKey, tuple[str, ...] | None] = {}
         self._has_vip_conflicts = False
         self._claimed: _Claimed | None = None
+        self._ports: dict[Key, tuple[Listener, IngressPort]] = {}
         self._peers: tuple[frozenset[NetworkId], dict[str, tuple[Peer, ...]]] | None = None
         self._nodes_plan: _NodesPlan | None = None
 
     def plan(self, snapshot: ClusterSnapshot) -> KernelPlan:
         """Return the plan for a snapshot."""
-        updated: Iterable[ServiceId] = changed(self._services, snapshot.services)
-        if snapshot.nodes != self._nodes or snapshot.networks != self._networks:
-            updated = {**self._services, **snapshot.services}
+        updated = dict.fromkeys(changed(self._services, snapshot.services))
+        node_ids = {
+            node_id
+            for node_id in changed(self._nodes, snapshot.nodes)
+            if self._nodes.get(node_id) != snapshot.nodes.get(node_id)
+        }
+        if node_ids or snapshot.networks != self._networks:
             self._peers = self._nodes_plan = None
-        elif snapshot.avoided != self._avoided:
-            updated = {**self._services, **snapshot.services}
+        node_ids.update(key.node_id for key, _ in self._avoided.items() ^ snapshot.avoided.items())
+        if snapshot.networks != self._networks:
+            updated.update(dict.fromkeys(snapshot.services))
+        elif node_ids:
+            # A service's plan depends only on the nodes of its tasks, and on the paths to them.
+            updated.update(dict.fromkeys(_find_services_on(snapshot, node_ids)))
         self._services, self._avoided = snapshot.services, snapshot.avoided
         self._nodes, self._networks = snapshot.nodes, snapshot.networks
         context = PlanContext(
@@ -317,8 +326,14 @@ class Planner:
                     problems[
                         port_error(part.name, listener.port, f"already in use by {holder}")
                     ] = None
+        known, self._ports = self._ports, {}
+        for key, listener in listeners.items():
+            if key in known and known[key][0] is listener:
+                self._ports[key] = known[key]
+            elif _is_translated(listener):
+                self._ports[key] = listener, _ingress_port(listener)
         return _Claimed(
-            ports=tuple(map(_ingress_port, filter(_is_translated, listeners.values()))),
+            ports=tuple(port for _, port in self._ports.values()),
             listeners=tuple(listeners.values()),
             problems=tuple(problems),
         )
@@ -329,6 +344,13 @@ class Planner:
         assert self._vip_names.keys() == (self._vips or {}).keys()
         for service_id, part in self._claiming.items():
             assert self._service_plans[service_id] is part
+
+
+def _find_services_on(snapshot: ClusterSnapshot, node_ids: Set[NodeId]) -> Iterator[ServiceId]:
+    for service_id, service in snapshot.services.items():
+        tasks = (*service.endpoints, *service.inactive_endpoints)
+        if not node_ids.isdisjoint([task.node_id for task in tasks]):
+            yield service_id
 
 
 def _is_translated(listener: Listener) -> bool:

@@ -39,6 +39,13 @@ def list_targets(snapshot: ClusterSnapshot, own_id: NodeId) -> Iterator[ProbeTar
                 yield ProbeTarget(key, peer.ingress_address, peer.mtu)
 
 
+def may_change_targets(before: ClusterSnapshot, after: ClusterSnapshot) -> bool:
+    """Return whether `list_targets` may differ. Tasks matter only on encrypted networks."""
+    if (before.nodes, before.networks, before.here) != (after.nodes, after.networks, after.here):
+        return True
+    return any(entry.is_encrypted and key in after.here for key, entry in after.networks.items())
+
+
 def _list_serving(snapshot: ClusterSnapshot, networks: Set[NetworkId]) -> set[NodeId]:
     """Return the nodes with tasks that take traffic on any of these networks."""
     return {

@@ -21,12 +21,13 @@ could not use the reply, and the reset keeps the task's socket from staying open
 from __future__ import annotations
 
 import ipaddress
+import itertools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from skep.errors import Rejected
 from skep.netproxy.kernel.ingress.core import confinement
-from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, check_address
+from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, check_address, is_address
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.round_robin import (
     BACKEND_LIMIT,
@@ -257,7 +258,7 @@ def check_ports(ports: Iterable[IngressPort]) -> dict[PortKey, IngressPort]:
             raise Rejected(
                 f"{subject}: too many tasks ({len(port.backends)}); the maximum is {BACKEND_LIMIT}"
             )
-        for address in port.backends:
+        for address in itertools.filterfalse(is_address, port.backends):
             check_address(address, subject)
         by_key[number, port.published] = port
     return by_key

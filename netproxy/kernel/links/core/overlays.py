@@ -246,6 +246,8 @@ def apply_steps(observed: Mapping[str, Overlay], ops: Iterable[Step]) -> dict[st
     for op in ops:
         key = op.network_id
         overlay = after.get(key, Overlay(key))
+        if isinstance(op, SetPeer | DropPeer) and key not in peers:
+            peers[key] = dict(overlay.peers)
         match op:
             case RemoveNetwork():
                 after.pop(key, None)
@@ -259,9 +261,9 @@ def apply_steps(observed: Mapping[str, Overlay], ops: Iterable[Step]) -> dict[st
                 overlay = replace(overlay, vxlan=None)
                 peers[key] = {}
             case SetPeer():
-                peers.setdefault(key, dict(overlay.peers))[op.address] = op.vtep
+                peers[key][op.address] = op.vtep
             case DropPeer():
-                peers.setdefault(key, dict(overlay.peers)).pop(op.address, None)
+                peers[key].pop(op.address, None)
             case Join():
                 overlay = replace(
                     overlay,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Mapping
 
 import pytest
@@ -11,9 +12,11 @@ from hypothesis import strategies as st
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.endpoints import Endpoint, NodeEntry, ServiceEndpoints
 from skep.domain.messages.netproxy_errors import port_error, service_error
+from skep.domain.rows.datapaths import PathState, PathTransport
 from skep.domain.rows.objects import Attachment, Vip
 from skep.domain.spec.service import Port, PortMode, Protocol, ProxyProtocol
 from skep.errors import Retryable
+from skep.netproxy.core.probes import PathKey
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.kernel.core.plan import KernelPlan, Planner
 from skep.netproxy.kernel.core.subnets import check_no_overlap
@@ -203,6 +206,49 @@ def test_incremental_plan_equals_fresh_plan_for_any_steps(
         snapshot = ClusterSnapshot(version, services, nodes, NETWORKS, here)
         assert planner.plan(snapshot) == Planner(HERE).plan(snapshot)
         planner.check_invariants()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_incremental_plan_follows_nodes_and_paths(seed: int) -> None:
+    rng, planner = random.Random(seed), Planner(HERE)
+    node_ids = [NodeId(f"n{number}") for number in range(4)]
+    services = {}
+    for number, name in enumerate("abc"):
+        tasks = [
+            replace(task(10 * number + slot, node_id), is_health_unknown=rng.random() < 0.3)
+            for slot, node_id in enumerate(rng.sample(node_ids, 3))
+        ]
+        services[ServiceId(name)] = replace(
+            variant(name, 4),
+            ports=(Port(target=80, published=8080 + number),),
+            endpoints=tuple(tasks[:2]),
+            inactive_endpoints=tuple(tasks[2:]),
+        )
+    nodes, avoided = dict(NODES), dict[PathKey, PathState]()
+    for version in range(100):
+        node_id = rng.choice(node_ids)
+        if rng.random() < 0.5:
+            nodes = {key: node for key, node in nodes.items() if key != node_id}
+            if host := rng.randrange(3):
+                nodes[node_id] = NodeEntry(node_id=node_id, address=f"192.0.3.{host}")
+        else:
+            avoided = {key: state for key, state in avoided.items() if key.node_id != node_id}
+            if state := rng.choice((None, PathState.LOSSY, PathState.SMALL_ONLY)):
+                avoided[PathKey(node_id, PathTransport.VXLAN)] = state
+        snapshot = ClusterSnapshot(
+            version, services, nodes, NETWORKS, frozenset((APP,)), avoided=avoided
+        )
+        assert planner.plan(snapshot) == Planner(HERE).plan(snapshot)
+
+
+def test_node_without_tasks_replans_no_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    planner, services, new = Planner(HERE), {WEB.service_id: WEB}, NodeId("new")
+    planner.plan(ClusterSnapshot(1, services, NODES, NETWORKS))
+    monkeypatch.delattr("skep.netproxy.kernel.core.plan.plan_service")
+    nodes = {**NODES, new: NodeEntry(node_id=new, ingress_address="10.255.0.4")}
+    avoided = {PathKey(new, PathTransport.VXLAN): PathState.LOSSY}
+    result = planner.plan(ClusterSnapshot(2, services, nodes, NETWORKS, avoided=avoided))
+    assert len(result.sources) == len(nodes)
 
 
 def test_unchanged_parts_of_the_plan_keep_their_identity() -> None:
