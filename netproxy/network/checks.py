@@ -18,7 +18,8 @@ from skep.domain.messages.netproxy_errors import NetproxyError, node_error
 from skep.domain.spec.service import PortMode, Protocol
 from skep.errors import Retryable
 from skep.netproxy.core.dataplane import Dataplane
-from skep.netproxy.core.snapshot import ClusterSnapshot
+from skep.netproxy.core.deltamap import changed
+from skep.netproxy.core.snapshot import ClusterSnapshot, strip_tasks
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -41,12 +42,24 @@ class DriftChecker:
         self._plane = plane
         self._has_changed = asyncio.Event()
         self._regular_at: float | None = None
+        self._applied: ClusterSnapshot | None = None
         self.drift: tuple[NetproxyError, ...] = ()
         self.on_drift_changed: Callable[[], None] = lambda: None
 
     def request_check(self) -> None:
         """Schedule an early check after a data plane update."""
         self._has_changed.set()
+
+    def record_applied(self, snapshot: ClusterSnapshot, *, has_errors: bool) -> None:
+        """Schedule an early check, unless an update has only changed other nodes or their tasks.
+
+        Such updates become more frequent as the cluster grows, and so does the cost of a check.
+        """
+        before, self._applied = self._applied, snapshot
+        # A version is applied again after a failure, such as that of a path.
+        is_repeated = before is not None and before.version == snapshot.version
+        if before is None or is_repeated or has_errors or _has_local_changes(before, snapshot):
+            self.request_check()
 
     async def wait_until_due(self) -> bool:
         """Wait until the next check is due.
@@ -94,6 +107,15 @@ class DriftChecker:
         self.drift = drift
         if is_new:
             self.on_drift_changed()
+
+
+def _has_local_changes(before: ClusterSnapshot, after: ClusterSnapshot) -> bool:
+    """Return whether this node's tasks, the networks, or the settings of a service differ."""
+    if (before.tasks, before.networks) != (after.tasks, after.networks):
+        return True
+    keys = changed(before.services, after.services)
+    pairs = ((before.services.get(key), after.services.get(key)) for key in keys)
+    return any(not old or not new or strip_tasks(old) != strip_tasks(new) for old, new in pairs)
 
 
 # Detects nodes that published-port traffic from this node cannot reach. Managers cannot see this,

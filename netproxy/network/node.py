@@ -192,10 +192,10 @@ class NodeNetwork:
             dns_errors = (
                 node_error(f"names: {scope}: {reason}") for scope, reason in dns_result.items()
             )
-            self.checks.request_check()
             errors = tuple(
                 dict.fromkeys((*problems, *dns_errors, *plane_result, *self.checks.drift))
             )
+            self.checks.record_applied(self._snapshot, has_errors=bool(errors))
         return errors if self.on_applied is None else errors + await self.on_applied(snapshot)
 
     @property
@@ -360,7 +360,7 @@ class NodeNetwork:
             return unknown
 
     async def audit(self) -> None:
-        """Check and repair the data plane, both periodically and shortly after each change."""
+        """Check and repair the data plane, both periodically and shortly after local changes."""
         while True:
             is_regular = await self.checks.wait_until_due()
             try:

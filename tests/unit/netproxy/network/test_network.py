@@ -814,3 +814,27 @@ def test_unrepairable_drift_is_reported_until_it_is_gone() -> None:
         audit.cancel()
 
     in_simulation(body, range(1))
+
+
+def test_change_of_remote_tasks_causes_no_early_drift_check() -> None:
+    missing = all_ports_error("their table is missing")
+    web = ServiceEndpoints(service_id=ServiceId("web"), name="web")
+    remote = Endpoint(task_id=TaskId("t1"), node_id=NodeId("there"), address="")
+
+    async def body(env: Env) -> None:
+        plane = FakeDataplane()
+        network = NodeNetwork(env, OWN, plane, FakeDnsServer(), None)
+        audit = env.spawn("audit", network.audit())
+
+        async def find_drift(version: int, service: ServiceEndpoints) -> tuple[object, ...]:
+            await network.apply(ClusterSnapshot(version, {service.service_id: service}))
+            await asyncio.sleep(3.0)
+            return network.checks.drift
+
+        assert await find_drift(1, web) == ()
+        plane.drift = (missing,)
+        assert await find_drift(2, replace(web, endpoints=(remote,))) == ()
+        assert await find_drift(3, replace(web, ports=(Port(target=80),))) == (missing,)
+        audit.cancel()
+
+    in_simulation(body, range(1))
