@@ -167,7 +167,7 @@ async def serve(options: Options) -> int:
     supervisor = Supervisor(env, "netproxy", (watcher,), on_failure)
     metrics = Metrics(progress, relay, supervisor, plane.stats, network.paths.list_measured)
     _serve_metrics(options, credentials, metrics)
-    router = await _serve_router(options, network, plane, metrics)
+    router = await _serve_router(options, network, plane, metrics, partial(post, RetryReached()))
     network.holder.create = partial(_start_holder, env, plane, relay, router, progress, post)
     supervisor.start()
 
@@ -334,7 +334,11 @@ def _relay_config(options: Options) -> RelayConfig:
 
 
 async def _serve_router(
-    options: Options, network: NodeNetwork, plane: _Plane, metrics: Metrics
+    options: Options,
+    network: NodeNetwork,
+    plane: _Plane,
+    metrics: Metrics,
+    reapply: Callable[[], None],
 ) -> RouterServer | None:
     """Start the server for the node's ingress router, if one is configured."""
     directory = router_directory(options.attach)
@@ -354,7 +358,7 @@ async def _serve_router(
         router = RouterServer(Path(directory), addressing, host, on_ready)
         await router.start()
     metrics.requests = lambda: router.counters.latest
-    network.on_applied = router.update
+    network.on_applied, router.on_due = router.update, reapply
     network.on_router_files = router.set_files
     return router
 

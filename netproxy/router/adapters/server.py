@@ -13,13 +13,14 @@ import logging
 import socket
 import ssl
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+from skep.domain.base import replace
 from skep.domain.ingress import PING_PORT, PING_PROBE
 from skep.domain.messages.attach import ROUTER_FILE, ROUTER_SOCKET
-from skep.domain.messages.endpoints import RouterFiles
+from skep.domain.messages.endpoints import RouterFiles, ServiceEndpoints
 from skep.domain.messages.netproxy_errors import ErrorScope, NetproxyError
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.deltamap import changed
@@ -28,17 +29,20 @@ from skep.netproxy.router.adapters.counters import RequestCounters
 from skep.netproxy.router.adapters.default_certificate import self_signed
 from skep.netproxy.router.adapters.file import RouterFile, share_with_router
 from skep.netproxy.router.core import headertimeout, progress
+from skep.netproxy.router.core.pacing import Pacer
 from skep.netproxy.router.core.services import (
     API_VERSION,
     LOOPBACK,
     NO_LISTING,
     Listing,
+    ListingCache,
     LocalPorts,
+    TargetCache,
     build_listing,
+    can_defer,
     certificates_file,
     has_lost_tasks,
     has_routes,
-    targets,
 )
 from skep.runtime import unixsocket
 from skep.runtime.backoff import next_delay
@@ -50,6 +54,8 @@ IDLE_S, HOLD_S = 60.0, 30.0
 # How long to wait for the router to apply a change, which normally takes milliseconds. After that,
 # the router is reported as behind, so that it delays only the stops of routed tasks.
 APPLY_TIMEOUT_S, FIRST_POLL_S, POLL_BACKOFF_FACTOR = 3.0, 0.002, 1.5
+# A large listing takes the router at least this long, so earlier checks would be wasted.
+POLL_S_PER_ENTRY = 0.00004
 # Each later update checks a router that is behind for at most this time.
 RECHECK_TIMEOUT_S = 0.25
 BEHIND = NetproxyError(
@@ -87,7 +93,7 @@ class RouterServer:
         self._is_router_node = False
         self._directory = directory
         self._file = RouterFile(directory / ROUTER_FILE)
-        self._addressing = addressing
+        self._targets, self._cache = TargetCache(addressing), ListingCache()
         self._hosts = (host, LOOPBACK)
         self._snapshot = ClusterSnapshot()
         self._listing = NO_LISTING
@@ -95,6 +101,10 @@ class RouterServer:
         self._changed = asyncio.Event()  # Replaced after each change.
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._is_behind = False
+        self._router_version = 0  # The router chooses no task that this version has removed.
+        self._pacer = Pacer()
+        self._due: asyncio.TimerHandle | None = None
+        self.on_due: Callable[[], None] = lambda: None
         self._has_routes = False
         # A route with a middleware that the router does not have responds with 404.
         self._has_progress = False
@@ -135,15 +145,24 @@ class RouterServer:
     async def update(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Update the router's backends from a snapshot. The tasks must already be reachable.
 
+        During a pause (see `pacing`), changes of tasks are deferred, and the call returns at once.
+        `on_due` is called when the pause ends, and must cause another call.
+
         Returns:
-            `BEHIND` if the router may still send new requests to removed tasks. Calling this again
-            repeats the check.
+            `BEHIND`, with the router's version, if the router may still send new requests to
+            removed tasks. Calling this again repeats the check.
         """
-        before, self._snapshot = self._snapshot, snapshot
+        before = self._snapshot
         both = (before.services, snapshot.services)
         touched = [[services.get(key) for services in both] for key in changed(*both)]
         routed = [pair for pair in touched if any(item and item.router_labels for item in pair)]
-        if not before.version or before.networks != snapshot.networks or routed:
+        is_same_network = (before.networks, before.avoided) == (snapshot.networks, snapshot.avoided)
+        if snapshot.version < before.version:
+            self._router_version = 0  # The cluster was restored from a backup.
+        elif routed and is_same_network and self._defer(routed):
+            return self._report(self._is_behind or any(has_lost_tasks(*pair) for pair in routed))
+        self._snapshot = snapshot
+        if not before.version or not is_same_network or routed:
             old = self._listing if self._is_current else None
             self._invalidate()
             # Wait only if tasks were removed; additions are not urgent.
@@ -154,7 +173,22 @@ class RouterServer:
                 self._is_behind = not await self._wait_for_router()
         if self._is_behind:
             self._is_behind = not await self._has_caught_up()
-        return (BEHIND,) if self._is_behind else ()
+        if not self._is_behind:
+            self._router_version = snapshot.version
+        return self._report(self._is_behind)
+
+    def _defer(self, changes: Sequence[Sequence[ServiceEndpoints | None]]) -> bool:
+        """Return whether these changes of services wait for `on_due`, and schedule it if so."""
+        loop = asyncio.get_running_loop()
+        if loop.time() >= self._pacer.due_at or not all(can_defer(*pair) for pair in changes):
+            return False
+        if self._due is not None:
+            self._due.cancel()
+        self._due = loop.call_later(self._pacer.due_at - loop.time(), self.on_due)
+        return True
+
+    def _report(self, is_behind: bool) -> tuple[NetproxyError, ...]:
+        return (replace(BEHIND, router_version=self._router_version),) if is_behind else ()
 
     async def is_serving(self) -> bool:
         """Return whether a router has loaded its routes, responds, and is not stopping."""
@@ -174,7 +208,7 @@ class RouterServer:
 
     async def _wait_for_router(self) -> bool:
         """Return whether the router applies the listing before it times out or disconnects."""
-        pause_s = FIRST_POLL_S
+        pause_s = max(FIRST_POLL_S, len(self._current().ids) * POLL_S_PER_ENTRY)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(APPLY_TIMEOUT_S):
                 while self._has_router():
@@ -231,6 +265,8 @@ class RouterServer:
     def close(self) -> None:
         """Stop serving requests."""
         self._closed.close()
+        if self._due is not None:
+            self._due.cancel()
         self.counters.close()
         for server in self._servers:
             server.close()
@@ -240,15 +276,15 @@ class RouterServer:
 
     def _current(self) -> Listing:
         if not self._is_current:
-            router_targets = targets(self._snapshot, self._addressing)
             self._listing = build_listing(
-                router_targets,
+                self._targets.list_targets(self._snapshot),
                 self._ports,
                 self._challenges,
                 self._listing,
                 self.counters.limiter,
                 has_progress=self._has_progress,
                 traced=self.counters.traced,
+                cache=self._cache,
             )
             self._is_current = True
         return self._listing
@@ -276,6 +312,8 @@ class RouterServer:
                         while not self._has_new_listing(last_sent) and not writer.is_closing():
                             await self._changed.wait()
                 listing = self._current()
+                if listing.applied_path != last_sent:
+                    self._pacer.record_listing(asyncio.get_running_loop().time(), len(listing.ids))
                 last_sent = listing.applied_path
                 await self._load_parents(listing)
                 is_applied = partial(self._has_applied, listing.applied_path)

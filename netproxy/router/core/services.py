@@ -7,7 +7,9 @@ one service with several servers. A single response therefore contains the whole
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
+import itertools
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,8 +22,9 @@ from skep.domain.protection import iter_protected_over_https, label_refusal
 from skep.domain.spec.canary import BUCKETS
 from skep.domain.spec.routing import COMMON_REDIRECT, HTTP, HTTPS, NO_BACKEND, REFUSE, TO_HTTPS
 from skep.netproxy.core.addressing import Addressing
+from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.holding import HOLDER_HOST, HeldService
-from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends
+from skep.netproxy.core.snapshot import ClusterSnapshot, select_backends, strip_tasks
 from skep.netproxy.router.core import headertimeout, progress
 from skep.netproxy.router.core.requests import Bucket
 from skep.netproxy.router.core.series import Name, SeriesLimiter
@@ -78,6 +81,88 @@ class Listing(NamedTuple):
 NO_LISTING = Listing()
 
 
+class _Route(NamedTuple):
+    """What a service contributes to a listing, apart from its tasks."""
+
+    service: ServiceEndpoints
+    suffix: str
+    is_suspended: bool
+    is_traced: bool
+
+
+class _Entries(NamedTuple):
+    """The entries of one service: their IDs, and their JSON objects, each followed by a comma."""
+
+    addresses: tuple[str, ...]
+    canaries: tuple[str, ...]
+    ids: tuple[str, ...]
+    encoded: bytes
+    digest: bytes
+
+
+class _Layout:
+    """The routes of all services, resolved against each other.
+
+    It never sees a service's endpoints, so it stays valid while only tasks change.
+    """
+
+    def __init__(self, routes: Sequence[_Route], closed_port: int, has_progress: bool) -> None:
+        self.inputs = (routes, closed_port, has_progress)
+        self._closed_port = closed_port
+        self._labels = labels_of = _resolve_labels(routes)
+        self.guards = _guard_routers(labels_of.values()) | _guard_forwarded(labels_of)
+        self._splitters: dict[str, Splitter] = {}
+        self.buckets: dict[str, Bucket] = {}
+        for row, suffix, *_ in routes:
+            has_routers = any(label.startswith(_ROUTERS) for label in labels_of[row.name])
+            if row.split is not None and row.routed and has_routers:
+                splitter = Splitter(row.service_id, suffix, labels_of[row.name], row.split)
+                self._splitters[row.name] = splitter
+                self.buckets.update(splitter.list_buckets(row.split))
+        self.parents = frozenset(name for item in self._splitters.values() for name in item.parents)
+        is_needed = bool(self._splitters) or any(route.is_traced for route in routes)
+        self._tracks_progress = has_progress and is_needed
+        self._entries: dict[ServiceId, _Entries] = {}
+
+    def list_entries(self, route: _Route, target: Target) -> _Entries:
+        """Return a service's entries, which are cached until its addresses change."""
+        entries = self._entries.get(route.service.service_id)
+        if entries is None or entries[:2] != target[1:]:
+            listed = self._build_entries(route, target._replace(service=route.service))
+            encoded = b"".join(_encoded(entry) + b"," for entry in listed)
+            ids, digest = tuple(entry["ID"] for entry in listed), hashlib.sha256(encoded).digest()
+            entries = _Entries(target.addresses, target.canaries, ids, encoded, digest)
+            self._entries[route.service.service_id] = entries
+        return entries
+
+    def _build_entries(self, route: _Route, target: Target) -> list[dict[str, Any]]:
+        own_name = route.service.name
+        labels = self._labels[own_name]
+        for name, splitter in self._splitters.items():
+            labels = splitter.route(labels, is_own=name == own_name)
+        if (own := self._splitters.get(own_name)) is not None:
+            listed = list(_split_service(target, labels, own, self._closed_port))
+        else:
+            listed = list(_plain_service(target, labels, self._closed_port))
+        for entry in listed if self._tracks_progress else ():
+            labels = entry["Spec"]["Labels"]
+            labels |= track_progress(labels, _list_routers(labels) if route.is_traced else ())
+        return listed
+
+
+class ListingCache:
+    """Retains the parts of a listing, so that a change of tasks rebuilds only their service."""
+
+    def __init__(self) -> None:
+        self._layout: _Layout | None = None
+
+    def resolve(self, routes: Sequence[_Route], closed_port: int, has_progress: bool) -> _Layout:
+        """Return the layout for these inputs."""
+        if self._layout is None or self._layout.inputs != (routes, closed_port, has_progress):
+            self._layout = _Layout(routes, closed_port, has_progress)
+        return self._layout
+
+
 def build_listing(  # noqa: PLR0913 - independent inputs
     targets: Iterable[Target],
     own_ports: LocalPorts,
@@ -87,69 +172,60 @@ def build_listing(  # noqa: PLR0913 - independent inputs
     *,
     has_progress: bool = False,
     traced: Collection[ServiceId] = (),
+    cache: ListingCache | None = None,
 ) -> Listing:
     """Build the Docker API responses for the targets and ACME challenge tokens.
 
     Returns `before` if nothing has changed. `has_progress` means that the router has that plugin.
-    It is added to split traffic, and to all routes of the `traced` services.
+    It is added to split traffic, and to all routes of the `traced` services. `cache` does not
+    affect the result.
     """
-    listed: list[dict[str, Any]] = []
     targets, limiter = tuple(targets), limiter or SeriesLimiter()
-    services = [target.service for target in targets]
-    labels_of = _resolve_labels(services, limiter)
-    guards = _guard_routers(labels_of.values()) | _guard_forwarded(labels_of)
-    splitters = {
-        row.name: Splitter(
-            row.service_id, limiter.suffix_of(row.service_id), labels_of[row.name], row.split
+    services = [strip_tasks(target.service) for target in targets]
+    routes = [
+        _Route(
+            row,
+            limiter.suffix_of(row.service_id),
+            limiter.is_suspended(row),
+            row.service_id in traced,
         )
         for row in services
-        if row.split is not None and row.routed
-        if any(label.startswith(_ROUTERS) for label in labels_of[row.name])
-    }
-    buckets: dict[str, Bucket] = {}
-    for target in targets:
-        service, labels = target.service, labels_of[target.service.name]
-        for name, splitter in splitters.items():
-            labels = splitter.route(labels, is_own=name == service.name)
-        if service.split is not None and service.name in splitters:
-            buckets.update(splitters[service.name].list_buckets(service.split))
-            listed += _split_service(target, labels, splitters[service.name], own_ports.closed)
-        else:
-            listed += _plain_service(target, labels, own_ports.closed)
-    traced_names = {row.name for row in services if row.service_id in traced}
-    for entry in listed if (splitters or traced) and has_progress else ():
-        labels, is_traced = entry["Spec"]["Labels"], entry["Spec"]["Name"] in traced_names
-        labels |= track_progress(labels, _list_routers(labels) if is_traced else ())
-    ids = frozenset(entry["ID"] for entry in listed)
+    ]
+    layout = (cache or ListingCache()).resolve(routes, own_ports.closed, has_progress)
+    parts = list(map(layout.list_entries, routes, targets))
+    own: list[dict[str, Any]] = []
     if purged := limiter.list_purged(services):
-        listed.append(_service(_PURGED, _PURGED, _define(purged, own_ports.closed), LOOPBACK))
-    builtin = _builtin_labels(own_ports.responder, sorted(challenges)) | guards
-    digest = hashlib.sha256(_encoded([listed, builtin, buckets])).hexdigest()[:16]
+        own.append(_service(_PURGED, _PURGED, _define(purged, own_ports.closed), LOOPBACK))
+    builtin = _builtin_labels(own_ports.responder, sorted(challenges)) | layout.guards
+    content = (
+        *(part.digest for part in parts if part.ids),
+        _encoded([own, builtin, layout.buckets]),
+    )
+    digest = hashlib.sha256(b"".join(content)).hexdigest()[:16]
     if digest == before.digest:
         return before
-    result = Listing({}, ids, digest, before.number + 1)
+    ids = frozenset(itertools.chain.from_iterable(part.ids for part in parts))
+    result = Listing({}, ids, digest, before.number + 1, layout.parents, layout.buckets)
     builtin |= _router(_APPLIED, f"Path(`{result.applied_path}`)")
-    listed.append(_service(_OWN, _OWN, builtin, LOOPBACK))
+    own.append(_service(_OWN, _OWN, builtin, LOOPBACK))
+    listed = (b"[", *(part.encoded for part in parts), b",".join(map(_encoded, own)), b"]")
     responses = {
         "/version": _encoded({"ApiVersion": API_VERSION, "MinAPIVersion": API_VERSION}),
-        "/services": _encoded(listed),
+        "/services": b"".join(listed),
         "/networks": _encoded([{"Id": _NETWORK, "Name": _NETWORK, "Scope": "swarm"}]),
     }
-    parents = frozenset(parent for splitter in splitters.values() for parent in splitter.parents)
-    return result._replace(responses=responses, parents=parents, buckets=buckets)
+    return result._replace(responses=responses)
 
 
-def _resolve_labels(
-    services: Sequence[ServiceEndpoints], limiter: SeriesLimiter
-) -> dict[str, dict[str, str]]:
+def _resolve_labels(routes: Sequence[_Route]) -> dict[str, dict[str, str]]:
     """Return each service's labels by its name, without conflicts and within the series limits."""
-    resolved = resolve_claims([_claimant(service, limiter) for service in services])
+    resolved = resolve_claims([_claimant(route.service, route.suffix) for route in routes])
     labels_of = {}
-    for service in services:
+    for service, suffix, is_suspended, _ in routes:
         labels = dict(resolved[service.name])
-        if limiter.suffix_of(service.service_id) != service.service_id:
+        if suffix != service.service_id:
             labels = pin_cookie_names(labels)
-        if limiter.is_suspended(service):
+        if is_suspended:
             labels |= {f"{router}.{_METRICS}": "false" for router in _list_routers(labels)}
         labels_of[service.name] = labels
     return labels_of
@@ -252,9 +328,9 @@ def _split_service(
         yield from (_service(prefix, service.name, own, address) for address in addresses)
 
 
-def _claimant(service: ServiceEndpoints, limiter: SeriesLimiter) -> Claimant:
+def _claimant(service: ServiceEndpoints, suffix: str) -> Claimant:
     return Claimant(
-        id=ServiceId(limiter.suffix_of(service.service_id)),
+        id=ServiceId(suffix),
         name=service.name,
         stack=service.stack,
         labels=service.router_labels,
@@ -382,6 +458,41 @@ def has_lost_tasks(before: ServiceEndpoints | None, after: ServiceEndpoints | No
         for service in (before, after)
     )
     return not old <= new
+
+
+def can_defer(before: ServiceEndpoints | None, after: ServiceEndpoints | None) -> bool:
+    """Return whether a router that has `before` may receive `after` a little later.
+
+    That is the case if only tasks have changed, unless the new tasks end an outage. Managers keep a
+    removed task running for a router that is behind, but only while its service has routes.
+    """
+    if before is None or after is None or strip_tasks(before) != strip_tasks(after):
+        return False
+    alive = {task.task_id for task in (*after.endpoints, *after.inactive_endpoints)}
+    return not after.endpoints or any(task.task_id in alive for task in before.endpoints)
+
+
+class TargetCache:
+    """Returns the result of `targets`, but locates only the tasks of changed services."""
+
+    def __init__(self, addressing: Addressing) -> None:
+        self._addressing = addressing
+        self._snapshot = ClusterSnapshot()
+        self._targets: dict[ServiceId, Target] = {}
+
+    def list_targets(self, snapshot: ClusterSnapshot) -> list[Target]:
+        """Return the targets of a snapshot."""
+        before, self._snapshot = self._snapshot, snapshot
+        if (before.networks, before.avoided) != (snapshot.networks, snapshot.avoided):
+            before, self._targets = ClusterSnapshot(), {}
+        stale = {}
+        for key in changed(before.services, snapshot.services):
+            self._targets.pop(key, None)
+            if key in snapshot.services:
+                stale[key] = snapshot.services[key]
+        for target in targets(dataclasses.replace(snapshot, services=stale), self._addressing):
+            self._targets[target.service.service_id] = target
+        return [self._targets[key] for key in snapshot.services if key in self._targets]
 
 
 def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Target]:
