@@ -25,7 +25,7 @@ RESULTS_FILE = Path(__file__).with_name("figures.json")
 NAMES = (
     *("cli", "cluster", "rollout", "switchover", "failover", "schedule", "autoscale", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.changes", "swarm.growth", "swarm.mass_loss"),
-    *("net", "paths", "mesh", "changes", "dns", "ingress", "canary", "sleep"),
+    *("net", "paths", "mesh", "changes", "dns", "ingress", "routes", "canary", "sleep"),
     *("containers", "images", "edits", "volumes", "moves", "dockerapi", "history", "logs", "ui"),
     "ssh",
 )
