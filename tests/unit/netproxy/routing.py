@@ -11,12 +11,14 @@ from typing import Any
 
 from skep.client.router_spec import Router, router_spec
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, pairs
+from skep.domain.messages.attach import ROUTER_SOCKET
 from skep.domain.messages.endpoints import Endpoint, NetworkEntry, RouterFiles, ServiceEndpoints
 from skep.domain.rows.objects import Attachment
 from skep.domain.spec.service import PROCESS
 from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.server import RouterServer
+from skep.runtime.unixsocket import short_path
 from tests.support.traefik import install_traefik
 from tests.unit.netproxy.support import fresh_host
 
@@ -167,3 +169,27 @@ async def routing(
         server.close()
         for task in tasks:
             task.kill()
+
+
+async def http_get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str) -> str:
+    """Send a GET request and return the response body, leaving the connection open."""
+    writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+    head = (await reader.readuntil(b"\r\n\r\n")).decode()
+    length = next(line for line in head.splitlines() if line.startswith("Content-Length"))
+    return (await reader.readexactly(int(length.split()[1]))).decode()
+
+
+@asynccontextmanager
+async def serving(directory: Path) -> AsyncIterator[tuple[RouterServer, str]]:
+    host = fresh_host()
+    server = RouterServer(directory, RelayAddressing(32, 1), host)
+    await server.start()
+    try:
+        yield server, host
+    finally:
+        server.close()
+
+
+async def connect_as_router(directory: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    with short_path(directory / ROUTER_SOCKET) as path:
+        return await asyncio.open_unix_connection(path)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +12,7 @@ import pytest
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, pairs, replace
 from skep.domain.ingress import APPLIED_PATH, PING_PORT
-from skep.domain.messages.attach import ROUTER_FILE, ROUTER_SOCKET
+from skep.domain.messages.attach import ROUTER_FILE
 from skep.domain.messages.endpoints import (
     Endpoint,
     NetworkEntry,
@@ -27,7 +25,6 @@ from skep.domain.system_users import ROUTER_UID
 from skep.netproxy.core.addressing import Addressing, KernelAddressing, RelayAddressing
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters import server as module
-from skep.netproxy.router.adapters.server import RouterServer
 from skep.netproxy.router.core.services import (
     LocalPorts,
     Target,
@@ -36,8 +33,7 @@ from skep.netproxy.router.core.services import (
     has_routes,
     targets,
 )
-from skep.runtime.unixsocket import short_path
-from tests.unit.netproxy.support import fresh_host
+from tests.unit.netproxy.routing import connect_as_router, http_get, serving
 
 REDIRECT = "traefik.http.middlewares.{}.redirectscheme.scheme"
 ROUTER, SERVICE = "traefik.http.routers.a", "traefik.http.services.a"
@@ -169,30 +165,6 @@ def test_traefik_config_file_is_never_empty() -> None:
     assert tls == {"options": {"default": {"minVersion": "VersionTLS12"}}}
     config = json.loads(certificates_file((("chain", "key"),)))
     assert config["tls"]["certificates"] == [{"certFile": "chain", "keyFile": "key"}]
-
-
-async def http_get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str) -> str:
-    """Send a GET request and return the response body, leaving the connection open."""
-    writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
-    head = (await reader.readuntil(b"\r\n\r\n")).decode()
-    length = next(line for line in head.splitlines() if line.startswith("Content-Length"))
-    return (await reader.readexactly(int(length.split()[1]))).decode()
-
-
-@asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[tuple[RouterServer, str]]:
-    host = fresh_host()
-    server = RouterServer(directory, RelayAddressing(32, 1), host)
-    await server.start()
-    try:
-        yield server, host
-    finally:
-        server.close()
-
-
-async def connect_as_router(directory: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    with short_path(directory / ROUTER_SOCKET) as path:
-        return await asyncio.open_unix_connection(path)
 
 
 @pytest.mark.process

@@ -26,6 +26,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.server import BEHIND, RouterServer
 from skep.netproxy.router.core import pacing, series, services
 from skep.netproxy.router.core.pacing import Pacer
+from skep.netproxy.router.core.scrape import Scrape
 from skep.netproxy.router.core.series import SeriesLimiter
 from skep.netproxy.router.core.services import (
     NO_LISTING,
@@ -36,9 +37,14 @@ from skep.netproxy.router.core.services import (
     can_defer,
     targets,
 )
-from tests.unit.netproxy.routing import INGRESS, NETWORK, run_scenario
-from tests.unit.netproxy.test_router import connect_as_router, http_get, serving
-from tests.unit.netproxy.test_router_series import page
+from tests.unit.netproxy.routing import (
+    INGRESS,
+    NETWORK,
+    connect_as_router,
+    http_get,
+    run_scenario,
+    serving,
+)
 
 PORTS = LocalPorts(1, 2)
 NAMES = ("a", "b", "c", "d")
@@ -140,8 +146,10 @@ def test_incremental_listing_equals_a_listing_built_from_scratch(seed: int) -> N
         elif draw < 0.33:
             traced = rng.sample(list(rows), 1)
         elif draw < 0.4:
-            counts = {limiter.suffix_of(key): rng.choice((1, 100))}
-            scrape = page(counts, codes=series.CODES_LIMIT + 1)
+            # Too many status codes reset the service's series, and suspend its metrics.
+            codes = range(rng.choice((1, series.CODES_LIMIT + 1)))
+            keys = (f'code="{code}",router="r-{limiter.suffix_of(key)}@swarm"' for code in codes)
+            scrape = Scrape(1.0, {text: [] for text in keys})
             limiter.review(scrape, list(rows.values()), step * series.SUSPENSION_S / 10)
         else:
             rows = rows.with_changes({key: change_service(rng, rows[key])})
