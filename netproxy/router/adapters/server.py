@@ -38,6 +38,7 @@ from skep.netproxy.router.core.services import (
     ListingCache,
     LocalPorts,
     TargetCache,
+    affects_router,
     build_listing,
     can_defer,
     certificates_file,
@@ -155,7 +156,7 @@ class RouterServer:
         before = self._snapshot
         both = (before.services, snapshot.services)
         touched = [[services.get(key) for services in both] for key in changed(*both)]
-        routed = [pair for pair in touched if any(item and item.router_labels for item in pair)]
+        routed = [pair for pair in touched if affects_router(*pair)]
         is_same_network = (before.networks, before.avoided) == (snapshot.networks, snapshot.avoided)
         if snapshot.version < before.version:
             self._router_version = 0  # The cluster was restored from a backup.

@@ -460,6 +460,15 @@ def has_lost_tasks(before: ServiceEndpoints | None, after: ServiceEndpoints | No
     return not old <= new
 
 
+def affects_router(before: ServiceEndpoints | None, after: ServiceEndpoints | None) -> bool:
+    """Return whether a change to a service may change the listing."""
+    old, new = (
+        (strip_tasks(row), row.endpoints, row.canaries) if row and row.router_labels else None
+        for row in (before, after)
+    )
+    return old != new
+
+
 def can_defer(before: ServiceEndpoints | None, after: ServiceEndpoints | None) -> bool:
     """Return whether a router that has `before` may receive `after` a little later.
 

@@ -33,6 +33,7 @@ from skep.netproxy.router.core.services import (
     ListingCache,
     LocalPorts,
     TargetCache,
+    affects_router,
     build_listing,
     can_defer,
     targets,
@@ -152,7 +153,11 @@ def test_incremental_listing_equals_a_listing_built_from_scratch(seed: int) -> N
             scrape = Scrape(1.0, {text: [] for text in keys})
             limiter.review(scrape, list(rows.values()), step * series.SUSPENSION_S / 10)
         else:
-            rows = rows.with_changes({key: change_service(rng, rows[key])})
+            versions = (rows[key], change_service(rng, rows[key]))
+            rows = rows.with_changes({key: versions[1]})
+            if not affects_router(*versions):
+                old, new = (targets(cluster(1, row), addressing) for row in versions)
+                assert build_listing(old, PORTS) == build_listing(new, PORTS)
         snapshot = dataclasses.replace(snapshot, services=rows)
         if rng.random() < 0.2:
             continue  # Listings are built lazily, and may skip snapshots.
@@ -185,6 +190,7 @@ def test_a_change_of_tasks_rebuilds_only_its_service(monkeypatch: pytest.MonkeyP
 def test_tasks_that_do_not_serve_cause_no_new_listing() -> None:
     addressing = KernelAddressing()
     first = build_listing(targets(cluster(1, site("a", 1)), addressing), PORTS)
+    assert not affects_router(site("a", 1), site("a", 1, inactive=(2,)))
     starting = cluster(2, site("a", 1, inactive=(2,)))
     assert build_listing(targets(starting, addressing), PORTS, before=first) is first
 
