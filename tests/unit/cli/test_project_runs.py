@@ -233,12 +233,16 @@ def test_renamed_database_does_not_start_next_to_itself(shop: Shell, line: str) 
     start(shop, "web migrate")
 
 
-def test_new_requests_are_not_sent_to_an_earlier_release(shop: Shell) -> None:
+def test_new_requests_are_not_sent_to_an_earlier_release(
+    shop: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
     succeed(shop, "up")
     for node in shop.cluster.all(Node):
         attributes = pairs({**dict(node.description.attributes), RELEASE_ATTRIBUTE: "0.4.0"})
         shop.cluster.put(node, description=replace(node.description, attributes=attributes))
     assert "must be upgraded to detach" in fail(shop, "exec -d web sleep 1")
+    # Otherwise the leader raises the level again with its next report.
+    monkeypatch.setattr("skep.manager.cluster.leader.status.mark_upgraded", lambda tx: None)
     shop.cluster.put(shop.cluster.all(Cluster)[0], feature_level=1)
     assert "all managers to run 0.5.0" in fail(shop, "exec -d web sleep 1")
 
