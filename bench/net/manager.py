@@ -223,7 +223,7 @@ class Bench:
                 await self._moved.wait()
 
     def _is_applied(self) -> bool:
-        progress = self._server.progress()
+        progress = self._server.list_netproxies()
         version = self._store.version
         all_connected = len(progress) == len(self._plan.nodes)
         return all_connected and all(node.version >= version for node in progress)

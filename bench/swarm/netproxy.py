@@ -51,6 +51,7 @@ class Envelope(Struct, frozen=True, kw_only=True):
     lost: _Skipped | None = None
     suspects: _Skipped | None = None
     position: StatePosition | None = None
+    is_keepalive: bool = False
 
 
 _DECODER = msgspec.msgpack.Decoder(Envelope)
@@ -106,6 +107,7 @@ class SimulatedNetproxy:
             "position": self._position,
             "has_labels": self._has_router,
             "obeys_port_access": True,
+            "accepts_changes": True,
         }
         # An earlier build also runs this file, and does not have every field.
         known = fields.keys() & FollowRequest.__struct_fields__
@@ -159,7 +161,7 @@ class SimulatedNetproxy:
             elif not (update.managers or update.lost or update.suspects or update.is_partial):
                 if not self._apply(update):
                     return
-                if self._version != acknowledged:
+                if self._version != acknowledged and not update.is_keepalive:
                     acknowledged = self._version
                     applied = NetproxyApplied(version=acknowledged)
                     await stream.send(codec.encode(NetproxyMessage(applied=applied)))

@@ -20,9 +20,11 @@ from skep.domain.messages.endpoints import (
     Diagnosis,
     EndpointUpdate,
     FollowRequest,
+    LostNodes,
     NetproxyApplied,
     NetproxyMessage,
     NetworkQuery,
+    RouterFiles,
 )
 from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
 from skep.domain.messages.sleep import ActivityReport
@@ -157,6 +159,7 @@ class EndpointWatcher(Actor[Message]):
         self._selector = selector.ManagerSelector(self._managers, env.fork_rng("netproxy"))
         self._outbox: Mailbox[NetproxyMessage] | None = None
         self._has_leader = False
+        self._router_files, self._lost = RouterFiles(), LostNodes()
         self._reported_paths = PathReport()
         self._reported_activity, self._activity_due_at = ActivityReport(), 0.0
         self._save_requested = asyncio.Event()
@@ -355,6 +358,7 @@ class EndpointWatcher(Actor[Message]):
             boot_id=self._identity.boot_id,
             position=self._table.position,
             obeys_port_access=True,
+            accepts_changes=True,
             has_labels=any(service.router_labels for service in self._table.held.services.values()),
         )
 
@@ -371,9 +375,11 @@ class EndpointWatcher(Actor[Message]):
         elif update.managers:
             self._save_requested.set()
         elif update.router is not None:
-            self._network.route(update.router)
+            self._router_files = update.router.apply_to(self._router_files)
+            self._network.route(self._router_files)
         elif update.lost is not None:
-            self._network.set_lost_nodes(update.lost.node_ids)
+            self._lost = update.lost.apply_to(self._lost)
+            self._network.set_lost_nodes(self._lost.node_ids)
             self._has_leader = not update.lost.is_leaderless
         elif update.suspects is not None:
             self._network.paths.set_suspects(update.suspects)

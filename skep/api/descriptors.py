@@ -35,6 +35,7 @@ REMOVED: Mapping[str, tuple[int, ...]] = {
     "ListenRecord": (3,),
     "ListStackRevisionsRequest": (3, 4),
     "ListStackRevisionsResponse": (3,),
+    "NetproxyProgress": (3,),
     "RecoveryPlan": (1, 5, 6, 7),
     "ReleaseWatch": (10,),
     "Service": (25,),

@@ -32,7 +32,8 @@ def test_netproxy_leaves_a_manager_that_is_cut_off_from_the_others() -> None:
         client = await start_cluster(cluster)
         progress = cluster.workers[0].progress
         await world.eventually("it connects", lambda: progress.applied_version > 0, within_s=10.0)
-        (name,) = (name for name, node in cluster.managers.items() if node.endpoints.progress())
+        managers = cluster.managers.items()
+        (name,) = (name for name, node in managers if node.endpoints.list_netproxies())
         for other in ("operator", *sorted(cluster.managers.keys() - {name})):
             world.network.cut(name, other)
             world.network.cut(other, name)

@@ -7,7 +7,7 @@ import re
 from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.explain.state import problem_text
-from skep.manager.orchestration.dispatcher.core.drain import port_problem
+from skep.manager.orchestration.dispatcher.core.port_problems import port_problem
 from skep.manager.orchestration.scheduler.core.filters import FILTERS
 from skep.netproxy.relay.adapters.reserved_ports import PORT_IN_USE, PORT_KEPT
 from skep.worker.engine.core import causes

@@ -261,10 +261,12 @@ class Reads:
             view = replace(view, affinity_problems=broken)
         if dispatcher is None:
             return view
+        if late := dispatcher.describe_late_nodes(service.id):
+            view = replace(view, path_problems=(*late, *view.path_problems))
         if problems := dispatcher.ingress_problems(service.name):
             degraded = replace(view, is_converged=False, problems=(*problems, *view.problems))
             return with_phase(degraded)
-        if view.is_converged and not dispatcher.is_applied_everywhere(service.id):
+        if view.is_converged and not dispatcher.is_applied(service.id):
             return with_phase(replace(view, is_converged=False))
         return view
 

@@ -73,7 +73,7 @@ class LeaderClient:
         # Whether lego is installed here, and in the same way, which managers are missing it.
         self.has_lego: Callable[[], bool] = lambda: True
         self.lego_missing: dict[str, bool] = {}
-        # On the leader, called with each manager's report on its netproxies.
+        # On the leader, called with a manager's list of netproxies before it replaces the last one.
         self.on_netproxies: Callable[[NodeId, tuple[NetproxyProgress, ...]], None] | None = None
         self._env = env
         self._channels: dict[str, Channel] = {}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
+import math
 from collections.abc import Hashable
 
 from skep.domain.base import NodeId, ServiceId
@@ -16,7 +18,7 @@ from skep.manager.controllers.sleep.core.reports import Reports, combine
 from skep.manager.database.reconciler.loop import Reconciler
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.dispatcher.core.drain import REPORT_VALID_S
+from skep.manager.orchestration.dispatcher.core.netproxies import NetproxyTracker
 from skep.manager.orchestration.endpoints.core.sleep import is_diverted
 from skep.manager.orchestration.services.demand import needs_dependencies
 from skep.manager.workloads.resources.core.replica_capacity import CapacitySearch
@@ -28,6 +30,8 @@ log = logging.getLogger(__name__)
 DIVERTED_PERIOD_S, AWAKE_PERIOD_S, ASLEEP_PERIOD_S = 0.1, 1.0, 5.0
 # Checking that a sleeping service could be scheduled reads all nodes and volumes.
 WAKE_CHECKS_PER_S = 5
+# The summary of the reports also depends on the nodes, and on which reports have expired.
+SUMMARY_VALID_S = 0.5
 
 
 class SleepController(Reconciler):
@@ -40,8 +44,7 @@ class SleepController(Reconciler):
         super().__init__(execs.env, keys, execs.store, term)
         self._leader = execs.leader
         self._usage = execs.usage
-        self._by_manager: dict[NodeId, tuple[float, tuple[NetproxyProgress, ...]]] = {}
-        self._reports: Reports | None = None
+        self._reports, self._reports_expire_at = Reports(), -math.inf
         self._states: dict[Hashable, tuple[object, float]] = {}
         self._wake_check_at: dict[Hashable, float] = {}
 
@@ -113,8 +116,8 @@ class SleepController(Reconciler):
         await self.update_if_due(lambda tx: steps.record_wake_blocker(tx, service, reason))
 
     def _receive(self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]) -> None:
-        _, previous = self._by_manager.get(manager_id, (0.0, ()))
-        self._by_manager[manager_id], self._reports = (self.env.now(), netproxies), None
+        previous = self._get_tracker().iter_connected(self.env.now(), manager_id)
+        self._reports_expire_at = -math.inf
         known = {item.node_id: item.activity for item in previous if item.activity}
         for item in netproxies:
             if item.activity != known.get(item.node_id, ()):
@@ -124,12 +127,15 @@ class SleepController(Reconciler):
                         self.mailbox.send(entry.service_id, urgent=entry.needs_task)
 
     def _combine(self) -> Reports:
-        """Return the summary. The leader's own report invalidates it at least once per second."""
-        if self._reports is None:
-            since = self.env.now() - REPORT_VALID_S
-            recent = (items for at, items in self._by_manager.values() if at >= since)
-            self._reports = combine(self.store.tables, (item for items in recent for item in items))
-        return self._reports
+        tracker, now = self._get_tracker(), self.env.now()
+        if now >= self._reports_expire_at:
+            self._reports = combine(self.store.tables, tracker.iter_connected(now))
+            self._reports_expire_at = now + SUMMARY_VALID_S
+        return dataclasses.replace(self._reports, version=tracker.find_lowest_version(now))
+
+    def _get_tracker(self) -> NetproxyTracker:
+        dispatcher = self._leader.dispatcher
+        return NetproxyTracker(self.env.now()) if dispatcher is None else dispatcher.netproxies
 
     def _age_s(self, service: Service, reports: Reports) -> float:
         state, now = steps.state_key(service, reports), self.env.now()

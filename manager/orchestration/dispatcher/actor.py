@@ -20,7 +20,7 @@ from skep.domain.messages.livemetrics import (
     MetricsRequest,
     MetricsResponse,
 )
-from skep.domain.messages.managers import CopyVerdict, ManagerReport, NetproxyProgress
+from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
 from skep.domain.messages.paths import PathRequest, PathResponse
 from skep.domain.messages.session import (
     SESSION_FORMAT,
@@ -60,6 +60,7 @@ from skep.manager.orchestration.dispatcher.core.liveness import (
     return_within_s,
 )
 from skep.manager.orchestration.dispatcher.core.log_owners import affects_logs
+from skep.manager.orchestration.dispatcher.core.netproxies import NetproxyTracker
 from skep.manager.orchestration.dispatcher.core.nodes import (
     ManagerRow,
     changes_members,
@@ -140,9 +141,10 @@ class Dispatcher(Actor[Tick]):
         self._nodes = NodeStates(env, store, term, lambda node_id: self._sessions.get(node_id))
         self._takes_datagrams = accept_datagrams
         self._datagrams: HeartbeatServer | None = None
-        self._draining = DrainCoordinator(env.now, store, feed)
-        self.paths = PathHealth(env, store, term, feed)
-        self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
+        self._feed, self.netproxies = feed, NetproxyTracker(env.now())
+        self._draining = DrainCoordinator(env.now, store, feed, self.netproxies)
+        self.paths = PathHealth(env, store, term, feed, self.netproxies)
+        self._duplicates, self._admission = NetproxyDuplicates(), Admission(env, store, term)
         self.census = Census(env, store, term, is_first_leader=is_first_leader)
         self._sessions: dict[NodeId, Session] = {}
         is_connected = self._sessions.__contains__
@@ -211,25 +213,24 @@ class Dispatcher(Actor[Tick]):
 
     # --------------------------------------------------------------------- manager reports
 
-    async def manager_reported(self, report: ManagerReport) -> CopyVerdict:
-        """Process a manager's status report, and return the duplicate netproxy verdict."""
-        verdict = self.netproxies_reported(report.node_id, report.netproxies)
-        self._nodes.manager_active(report.node_id)
-        await self._nodes.record(report.node_id)
-        return verdict
+    async def manager_reported(self, manager_id: NodeId) -> None:
+        """Record that another manager is alive."""
+        self._nodes.manager_active(manager_id)
+        await self._nodes.record(manager_id)
 
-    def netproxies_reported(
-        self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]
-    ) -> CopyVerdict:
-        """Process the progress of the netproxies connected to one manager.
-
-        Returns:
-            How managers should treat duplicate netproxies.
-        """
-        self._draining.reported(manager_id, netproxies)
-        self.paths.reported(manager_id, netproxies)
+    def netproxies_reported(self, report: ManagerReport) -> ManagerReportResponse:
+        """Process what a manager, which may be this one, reports about its netproxies."""
+        now = self.env.now()
+        list_version = self.netproxies.reported(
+            now, report.node_id, report.endpoints, report.netproxies, self._feed.last_change
+        )
         self._drain()
-        return self._netproxies.reported(self.env.now(), manager_id, netproxies)
+        return ManagerReportResponse(
+            term=self._term,
+            copies=self._duplicates.check(now, self.netproxies.iter_connected(now)),
+            suspects=self.paths.suspects,
+            list_version=list_version,
+        )
 
     def _drain(self) -> None:
         """Wake sessions with draining tasks, so that they can report completed drains."""
@@ -454,8 +455,11 @@ class Dispatcher(Actor[Tick]):
             return None
         return int((self.env.now() - session.active_at) * SECOND_NS)
 
-    def is_applied_everywhere(self, service_id: ServiceId) -> bool:
-        return self._draining.is_applied_everywhere(service_id)
+    def is_applied(self, service_id: ServiceId) -> bool:
+        return self._draining.is_applied(service_id)
+
+    def describe_late_nodes(self, service_id: ServiceId) -> tuple[str, ...]:
+        return self._draining.describe_late_nodes(service_id)
 
     def ingress_problems(self, service_name: str) -> tuple[Problem, ...]:
         return self._draining.ingress_problems(service_name)

@@ -19,7 +19,7 @@ from skep.manager.orchestration.dispatcher.core.datapaths import (
     list_suspects,
     record_faults,
 )
-from skep.manager.orchestration.dispatcher.core.drain import REPORT_VALID_S
+from skep.manager.orchestration.dispatcher.core.netproxies import NetproxyTracker
 from skep.manager.orchestration.dispatcher.nodestates import try_write
 from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
 from skep.runtime.env import Env
@@ -34,21 +34,19 @@ class PathHealth:
         suspects: The nodes that all netproxies should probe.
     """
 
-    def __init__(self, env: Env, store: Store, term: int, feed: EndpointFeed) -> None:
+    def __init__(
+        self, env: Env, store: Store, term: int, feed: EndpointFeed, netproxies: NetproxyTracker
+    ) -> None:
         self._env = env
         self._store = store
         self._term = term
         self._feed = feed
-        self._reports: dict[NodeId, tuple[float, tuple[NetproxyProgress, ...]]] = {}
+        self._netproxies = netproxies
         # The faults of responsive nodes. Those of a lost node are reevaluated when it returns.
         self._stored: dict[NodeId, Faults] = {}
         self._debouncer = FaultDebouncer()
         self._setup = PathSetup()
         self.suspects = PathSuspects()
-
-    def reported(self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]) -> None:
-        """Replace a manager's report on its netproxies."""
-        self._reports[manager_id] = self._env.now(), netproxies
 
     def node_changed(self, node: Node, *, is_removed: bool = False) -> None:
         """Track the stored faults of a node."""
@@ -66,7 +64,7 @@ class PathHealth:
         if reporters or self._stored:
             silent = list_silent()
             netproxies = {netproxy.node_id: netproxy for netproxy in self._list_netproxies()}
-            unsettled = self._setup.find_unsettled(now, netproxies, self._feed.node_changed_at)
+            unsettled = self._setup.find_unsettled(now, netproxies, self._has_applied)
             observed = {i: faults for i, faults in self._stored.items() if i in silent}
             observed |= find_faults(self._store.tables, netproxies, silent, unsettled)
         else:
@@ -87,7 +85,8 @@ class PathHealth:
         return (netproxy.node_id for netproxy in self._list_netproxies())
 
     def _list_netproxies(self) -> Iterator[NetproxyProgress]:
-        now = self._env.now()
-        for at, report in self._reports.values():
-            if now <= at + REPORT_VALID_S:
-                yield from report
+        return self._netproxies.iter_connected(self._env.now())
+
+    def _has_applied(self, node_id: NodeId, peer_id: NodeId) -> bool:
+        version = self._netproxies.version_of(self._env.now(), node_id)
+        return version >= self._feed.node_changed_at(peer_id)

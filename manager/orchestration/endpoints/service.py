@@ -1,6 +1,8 @@
 """Endpoint streams for netproxies, served by every manager from its local store.
 
-`skep.manager.cluster.leader.status` reports each netproxy's applied version to the leader.
+A commit wakes only the streams of its audience. Such a netproxy is *behind* until it acknowledges
+the update, and all others are current. `skep.manager.cluster.leader.status` reports that to the
+leader.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import itertools
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -29,12 +31,16 @@ from skep.domain.messages.endpoints import (
     NetworkQuery,
     RouterFiles,
 )
-from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
+from skep.domain.messages.managers import (
+    AppliedVersion,
+    CopyVerdict,
+    EndpointProgress,
+    NetproxyProgress,
+)
 from skep.domain.messages.netproxy_errors import NetproxyError
 from skep.domain.messages.sleep import ActivityReport, ServiceActivity
 from skep.domain.rows.datapaths import NO_FAILURES, PathReport, PathSuspects
-from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Cluster, Network, Secret, Service, Task
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.positions import StatePosition
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.database.rpc.errors import already_exists, duplicate_error
@@ -42,10 +48,9 @@ from skep.manager.database.rpc.handshake import receive_handshake
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.endpoints.core.errors import limit_errors
-from skep.manager.orchestration.endpoints.core.feed import EndpointFeed
+from skep.manager.orchestration.endpoints.core.feed import EndpointFeed, Recipient
 from skep.manager.orchestration.endpoints.core.path_reports import is_behind_nat, sanitize_report
 from skep.manager.orchestration.endpoints.core.reverts import RevertGuard
-from skep.manager.orchestration.endpoints.core.routers import Routers
 from skep.manager.orchestration.endpoints.core.sleep import sanitize_activity
 from skep.manager.orchestration.mesh import list_manager_addresses
 from skep.manager.orchestration.port_access import read_port_access
@@ -64,6 +69,10 @@ LEADERLESS_LIMIT_S = 5.0
 # The first change after an idle period is sent immediately, and further changes within this
 # interval are batched. During a deployment, a cluster changes hundreds of times per second.
 COALESCE_S = 0.01
+# The interval is longer while many netproxies are behind, which limits a manager to this many
+# updates per second. An update and its acknowledgment take about 0.3 ms.
+UPDATES_PER_S = 1000
+LONGEST_COALESCE_S = 1.0
 # A netproxy normally responds to a ping within milliseconds, but a busy machine may take longer.
 PING_S = 4.0
 # A node normally has one stream. Streams of its previous netproxies or of duplicates may linger for
@@ -75,29 +84,34 @@ READ_BYTES_PER_S = 1024**2
 ERROR_LOG_PERIOD_S = 1.0
 LOGGED_ERRORS_LIMIT = 3
 
-# Row types from which netproxy updates are built.
-_WATCHED = frozenset((Cluster, Network, Node, Secret, Service, Task))
-
 SubscriberKey = tuple[NodeId, str]
 """The node ID and the instance ID of the node's netproxy."""
 
 
 @dataclass
 class _Subscriber:
-    """The state of one netproxy's stream."""
+    """The state of one netproxy's stream.
 
-    node_id: NodeId
+    Attributes:
+        sent: The version of the last frame.
+        awaited: The version of the last frame that needs an acknowledgment.
+        applied: The version up to which the netproxy has applied everything that concerns it.
+        has_news: Whether it is in the audience of a change after `sent`.
+    """
+
+    recipient: Recipient
     instance_id: str
     stream: Stream
     sent: int
+    awaited: int
     applied: int
+    has_news: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     errors: tuple[NetproxyError, ...] = ()
     questions: list[NetworkQuery] = field(default_factory=list)
     managers: tuple[str, ...] = ()
     router: RouterFiles | None = None
     lost: LostNodes | None = None
-    has_labels: bool = False
     address: str = ""
     boot_id: str = ""
     errors_logged_at: float = -math.inf
@@ -106,6 +120,10 @@ class _Subscriber:
     suspects: PathSuspects = field(default_factory=PathSuspects)
     is_behind_nat: bool = False
     activity: tuple[ServiceActivity, ...] = ()
+
+    @property
+    def node_id(self) -> NodeId:
+        return self.recipient.node_id
 
     @property
     def key(self) -> SubscriberKey:
@@ -145,8 +163,7 @@ class EndpointServer:
     """Serves the endpoint stream to netproxies.
 
     Attributes:
-        on_progress: Called when a netproxy's applied version or errors change, or when it
-            disconnects.
+        on_progress: Called when the leader should get a report without delay.
         has_leader: Returns whether this manager leads, or is connected to its leader.
     """
 
@@ -154,16 +171,16 @@ class EndpointServer:
         self._env = env
         self._store = store
         self._cluster_id = cluster_id
-        self._subscribers: dict[SubscriberKey, _Subscriber] = {}
+        self._subscribers: dict[NodeId, dict[str, _Subscriber]] = {}
+        self._behind: dict[SubscriberKey, _Subscriber] = {}
+        self._list_version = 1
         self._streams_by_node: Counter[NodeId] = Counter()
         self._pending_diagnoses: dict[tuple[SubscriberKey, str], asyncio.Future[Diagnosis]] = {}
         self._managers: tuple[tuple[str, str], ...] = ()
         self._rejected: frozenset[str] = frozenset()
         self._pinged: set[SubscriberKey] = set()
         self._has_caught_up = False
-        self._routers = Routers()
         self._reverts = RevertGuard()
-        self._lost = LostNodes()
         self._suspects = PathSuspects()
         self.feed = EndpointFeed()
         self.on_progress: Callable[[], None] = lambda: None
@@ -171,18 +188,14 @@ class EndpointServer:
 
     def start(self) -> None:
         """Start watching the store from its current state."""
-        self._reset()
+        self.feed.reset(self._store.tables, self._store.version)
         self._store.subscribe(self._on_commit)
 
     def on_restored(self) -> None:
         """Rebuild the feed after the store was replaced by a snapshot."""
-        self._reset()
-        self._wake_all()
-
-    def _reset(self) -> None:
         self.feed.reset(self._store.tables, self._store.version)
-        self._routers.reset(self._store.tables)
-        self._lost = _lost_nodes(self._store.tables)
+        self._list_version += 1
+        self._announce(self._iter_subscribers())
 
     def set_managers(self, addresses: tuple[str, ...], node_ids: tuple[str, ...] = ()) -> None:
         """Send the managers' control addresses to all netproxies if they have changed.
@@ -200,12 +213,22 @@ class EndpointServer:
             self._suspects = suspects
             self._wake_all()
 
-    def progress(self) -> tuple[NetproxyProgress, ...]:
-        """Return the applied version and errors of each netproxy connected to this manager."""
+    def progress(self) -> EndpointProgress:
+        """Return how current the netproxies connected to this manager are."""
+        behind = (
+            AppliedVersion(node_id=subscriber.node_id, version=subscriber.applied)
+            for subscriber in self._behind.values()
+        )
+        return EndpointProgress(
+            version=self.feed.version, behind=tuple(behind), list_version=self._list_version
+        )
+
+    def list_netproxies(self) -> tuple[NetproxyProgress, ...]:
+        """Return the state of each netproxy connected to this manager."""
         return tuple(
             NetproxyProgress(
                 node_id=subscriber.node_id,
-                version=subscriber.applied,
+                version=subscriber.applied if subscriber.key in self._behind else self.feed.version,
                 errors=subscriber.errors,
                 instance_id=subscriber.instance_id,
                 is_at_node_address=self._is_at_node_address(subscriber),
@@ -213,8 +236,13 @@ class EndpointServer:
                 is_behind_nat=subscriber.is_behind_nat,
                 activity=subscriber.activity,
             )
-            for subscriber in self._subscribers.values()
+            for subscriber in self._iter_subscribers()
         )
+
+    def _iter_subscribers(self, node_ids: Iterable[NodeId] | None = None) -> Iterator[_Subscriber]:
+        """Yield the subscribers of some nodes, or of all nodes."""
+        for node_id in self._subscribers if node_ids is None else node_ids:
+            yield from self._subscribers.get(node_id, {}).values()
 
     def _is_at_node_address(self, subscriber: _Subscriber) -> bool:
         node = self._store.tables.get(Node, subscriber.node_id)
@@ -233,11 +261,7 @@ class EndpointServer:
         Returns:
             The responses, and the nodes that did not respond in time.
         """
-        targets = [
-            subscriber
-            for subscriber in self._subscribers.values()
-            if node_id in (None, subscriber.node_id)
-        ]
+        targets = list(self._iter_subscribers(None if node_id is None else (node_id,)))
         responses = await self._query(question, targets, timeout_s)
         diagnoses = tuple(response for response in responses if response is not None)
         unresponsive = (
@@ -272,7 +296,7 @@ class EndpointServer:
         because their connection may be dead.
         """
         self._rejected = frozenset(verdict.refused)
-        for subscriber in self._subscribers.values():
+        for subscriber in self._iter_subscribers() if verdict.refused or verdict.contested else ():
             if subscriber.instance_id in self._rejected:
                 subscriber.wake.set()
             elif subscriber.node_id in verdict.contested and subscriber.key not in self._pinged:
@@ -340,26 +364,45 @@ class EndpointServer:
                 raise CallError(Code.UNAVAILABLE, "this manager is behind, and has no leader")
             applied = 0
             self._reverts.check_foreign(self._store.tables, header, self._env.now())
-        subscriber = _Subscriber(header.node_id, header.instance_id, stream, applied, applied)
+        # If no service has labels, there are no labels to send to a node that runs a router.
+        has_labels = header.has_labels or (
+            header.node_id in self.feed.routers.nodes and not self.feed.has_labels
+        )
+        recipient = Recipient(header.node_id, has_labels, header.accepts_changes)
+        subscriber = _Subscriber(recipient, header.instance_id, stream, applied, applied, applied)
         subscriber.address, subscriber.boot_id = address, header.boot_id
         subscriber.is_behind_nat = is_behind_nat(address, peer_host(stream.peer))
-        has_router = self._routers.files_for(header.node_id) is not None
-        # If no service has labels, there are no labels to send to a node that runs a router.
-        subscriber.has_labels = header.has_labels or (has_router and not self.feed.has_labels)
-        old = self._subscribers.get(subscriber.key)
-        if old is not None:
+        if old := self._subscribers.get(header.node_id, {}).get(header.instance_id):
             await old.stream.close()
-        self._subscribers[subscriber.key] = subscriber
+        self._subscribers.setdefault(header.node_id, {})[header.instance_id] = subscriber
+        self._list_version += 1
+        self._announce((subscriber,))
         log.info("netproxy=%s subscribed from=%d", header.node_id, header.applied_version)
         reader = self._env.spawn(f"endpoints/read/{header.node_id}", self._read(subscriber))
         try:
             await self._write(subscriber, reader)
         finally:
             reader.cancel()
-            if self._subscribers.get(subscriber.key) is subscriber:
-                del self._subscribers[subscriber.key]
-                self.on_progress()
+            self._remove(subscriber)
             log.info("netproxy=%s disconnected applied=%d", header.node_id, subscriber.applied)
+
+    def _is_registered(self, subscriber: _Subscriber) -> bool:
+        """Return False if a newer stream of the same netproxy has replaced a subscriber."""
+        instances = self._subscribers.get(subscriber.node_id, {})
+        return instances.get(subscriber.instance_id) is subscriber
+
+    def _remove(self, subscriber: _Subscriber) -> None:
+        if self._is_registered(subscriber):
+            instances = self._subscribers[subscriber.node_id]
+            del instances[subscriber.instance_id]
+            if not instances:
+                del self._subscribers[subscriber.node_id]
+            self._behind.pop(subscriber.key, None)
+            self._report_list()
+
+    def _report_list(self) -> None:
+        self._list_version += 1
+        self.on_progress()
 
     async def _catch_up(self) -> None:
         """Wait until the store has been up to date at least once since this manager started.
@@ -395,54 +438,72 @@ class EndpointServer:
             self._reject_duplicate(*subscriber.key, subscriber.address, subscriber.boot_id)
             self._reverts.check_not_ahead(self._store.tables, subscriber.node_id)
             subscriber.wake.clear()
-            # The frames are a consistent snapshot: they are computed without awaiting, and they
-            # carry their own version.
-            version = self.feed.version
-            files = self._routers.files_for(subscriber.node_id)
-            if subscriber.has_labels != (files is not None):
-                subscriber.has_labels = files is not None
-                subscriber.sent = 0
-            for frame in self.feed.update_since(
-                subscriber.sent,
-                subscriber.node_id,
-                has_router=subscriber.has_labels,
-                position=self._store.position,
-            ):
+            pause_s = min(max(len(self._behind) / UPDATES_PER_S, COALESCE_S), LONGEST_COALESCE_S)
+            # The frames are a consistent snapshot, because they are computed without awaiting.
+            for frame in (*self._build_update(subscriber), *self._build_notices(subscriber)):
                 await subscriber.stream.send(frame)
-            subscriber.sent = version
-            while subscriber.questions:
-                question = subscriber.questions.pop(0)
-                update = EndpointUpdate(from_version=version, version=version, query=question)
-                await subscriber.stream.send(codec.encode(update))
-            managers = list_manager_addresses(
-                self._store.tables, subscriber.node_id, self._managers
-            )
-            if subscriber.managers != managers:
-                subscriber.managers = managers
-                update = EndpointUpdate(from_version=version, version=version, managers=managers)
-                await subscriber.stream.send(codec.encode(update))
-            if files != subscriber.router:
-                subscriber.router = files
-                # A node that no longer runs a router must delete its certificates.
-                files = files or RouterFiles(is_local=False)
-                update = EndpointUpdate(from_version=version, version=version, router=files)
-                await subscriber.stream.send(codec.encode(update))
-            lost = self._lost if self.has_leader() else replace(self._lost, is_leaderless=True)
-            if subscriber.lost != lost:
-                subscriber.lost = lost
-                update = EndpointUpdate(from_version=version, version=version, lost=lost)
-                await subscriber.stream.send(codec.encode(update))
-            if subscriber.suspects != self._suspects:
-                subscriber.suspects = suspects = self._suspects
-                update = EndpointUpdate(from_version=version, version=version, suspects=suspects)
-                await subscriber.stream.send(codec.encode(update))
+            sent_at = self._env.now()
+            keepalive = self._env.clock.call_at(sent_at + KEEPALIVE_S, subscriber.wake.set)
             try:
-                sent_at = self._env.now()
-                await self._env.clock.within(KEEPALIVE_S, subscriber.wake.wait())
-                if (remaining_s := sent_at + COALESCE_S - self._env.now()) > 0:
-                    await self._env.clock.sleep(remaining_s)
-            except TimeoutError:
-                continue
+                await subscriber.wake.wait()
+            finally:
+                keepalive.cancel()
+            if (remaining_s := sent_at + pause_s - self._env.now()) > 0:
+                await self._env.clock.sleep(remaining_s)
+
+    def _build_update(self, subscriber: _Subscriber) -> list[bytes]:
+        """Return the frames that advance a subscriber to the current version."""
+        since, version, position = subscriber.sent, self.feed.version, self._store.position
+        has_router = subscriber.node_id in self.feed.routers.nodes
+        if subscriber.recipient.has_router != has_router:
+            subscriber.recipient = subscriber.recipient._replace(has_router=has_router)
+            since = 0
+        subscriber.sent, subscriber.has_news = version, False
+        if frames := self.feed.update_since(since, subscriber.recipient, position):
+            subscriber.awaited = version
+        else:
+            if subscriber.applied >= subscriber.awaited:
+                subscriber.applied = version
+            keepalive = EndpointUpdate(
+                from_version=since, version=version, position=position, is_keepalive=True
+            )
+            frames = [codec.encode(keepalive)]
+        self._update_behind(subscriber)
+        return frames
+
+    def _build_notices(self, subscriber: _Subscriber) -> Iterator[bytes]:
+        """Yield the frames with pending queries, and with unversioned state that has changed."""
+        version, is_relative = subscriber.sent, subscriber.recipient.accepts_changes
+        notice = partial(EndpointUpdate, from_version=version, version=version)
+        while subscriber.questions:
+            yield codec.encode(notice(query=subscriber.questions.pop(0)))
+        managers = list_manager_addresses(self._store.tables, subscriber.node_id, self._managers)
+        if subscriber.managers != managers:
+            subscriber.managers = managers
+            yield codec.encode(notice(managers=managers))
+        if (files := self.feed.routers.files_for(subscriber.node_id)) != subscriber.router:
+            previous_files, subscriber.router = subscriber.router, files
+            if is_relative and files and previous_files:
+                files = files.relative_to(previous_files)
+            # A node that no longer runs a router must delete its certificates.
+            yield codec.encode(notice(router=files or RouterFiles(is_local=False)))
+        lost = self.feed.lost if self.has_leader() else replace(self.feed.lost, is_leaderless=True)
+        if subscriber.lost != lost:
+            previous_lost, subscriber.lost = subscriber.lost, lost
+            if is_relative and previous_lost:
+                lost = lost.relative_to(previous_lost)
+            yield codec.encode(notice(lost=lost))
+        if subscriber.suspects != self._suspects:
+            subscriber.suspects = self._suspects
+            yield codec.encode(notice(suspects=self._suspects))
+
+    def _update_behind(self, subscriber: _Subscriber) -> None:
+        if not self._is_registered(subscriber):
+            return
+        if subscriber.has_news or subscriber.applied < subscriber.awaited:
+            self._behind[subscriber.key] = subscriber
+        elif self._behind.pop(subscriber.key, None) is not None:
+            self.on_progress()
 
     async def _read(self, subscriber: _Subscriber) -> None:
         try:
@@ -474,44 +535,48 @@ class EndpointServer:
                 log.warning(
                     "netproxy=%s errors=%s count=%d", subscriber.node_id, first, len(errors)
                 )
-            self.on_progress()
-        if applied.version != subscriber.applied:
-            subscriber.applied = applied.version
+            self._report_list()
+        previous, subscriber.applied = subscriber.applied, applied.version
+        self._update_behind(subscriber)
+        if subscriber.applied != previous and subscriber.key in self._behind:
             self.on_progress()
 
     def _record_paths(self, subscriber: _Subscriber, report: PathReport) -> None:
         previous, subscriber.paths = subscriber.paths, sanitize_report(self._store.tables, report)
+        self._list_version += subscriber.paths != previous
         # Other changes can wait for the periodic report to the leader.
         if subscriber.paths.failures and not previous.failures:
             self.on_progress()
 
     def _record_activity(self, subscriber: _Subscriber, report: ActivityReport) -> None:
-        has_router = self._routers.files_for(subscriber.node_id) is not None
-        is_visible = partial(self.feed.is_visible, subscriber.node_id, has_router=has_router)
+        is_visible = partial(self.feed.is_in_audience, subscriber.node_id, since=self.feed.version)
         activity = sanitize_activity(self._store.tables, subscriber.node_id, report, is_visible)
         if activity != subscriber.activity:
             subscriber.activity = activity
-            self.on_progress()
+            self._report_list()
 
     def _on_diagnosis(self, subscriber: _Subscriber, diagnosis: Diagnosis) -> None:
         future = self._pending_diagnoses.get((subscriber.key, diagnosis.query_id))
         if future is not None and not future.done():
             future.set_result(diagnosis)
 
-    def _on_commit(self, committed: list[Change]) -> None:
-        changes = [change for change in committed if type(change.row) in _WATCHED]
-        is_new = self._routers.apply(self._store.tables, changes)
-        if any(type(change.row) is Node for change in changes):
-            before, self._lost = self._lost, _lost_nodes(self._store.tables)
-            is_new |= self._lost != before
-        if self.feed.apply(self._store.tables, changes, self._store.version) or is_new:
-            self._wake_all()
+    def _on_commit(self, changes: list[Change]) -> None:
+        audience = self.feed.apply(self._store.tables, changes, self._store.version)
+        if audience:
+            node_ids = None if audience.is_everyone else sorted(audience.node_ids)
+            self._announce(self._iter_subscribers(node_ids))
+        if any(type(item.row) is Node and item.row.id in self._subscribers for item in changes):
+            # `is_at_node_address` depends on the row.
+            self._list_version += 1
+
+    def _announce(self, subscribers: Iterable[_Subscriber]) -> None:
+        """Mark subscribers as behind, and wake their streams."""
+        for subscriber in subscribers:
+            if not subscriber.has_news:
+                subscriber.has_news = True
+                self._behind[subscriber.key] = subscriber
+                subscriber.wake.set()
 
     def _wake_all(self) -> None:
-        for subscriber in self._subscribers.values():
+        for subscriber in self._iter_subscribers():
             subscriber.wake.set()
-
-
-def _lost_nodes(view: View) -> LostNodes:
-    node_ids = (node.id for node in view.all(Node) if node.state is NodeState.DOWN)
-    return LostNodes(node_ids=tuple(sorted(node_ids)))

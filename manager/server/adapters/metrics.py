@@ -114,7 +114,7 @@ class ManagerCollector(Collector):
         dispatcher = self._node.leader.dispatcher
         count = 0 if dispatcher is None else dispatcher.session_count
         yield _gauge("skep_sessions", "Worker sessions connected to this manager.", count)
-        netproxy_count = len(self._node.endpoints.progress())
+        netproxy_count = len(self._node.endpoints.list_netproxies())
         yield _gauge("skep_netproxies", "Netproxies connected to this manager.", netproxy_count)
         depth = GaugeMetricFamily(
             "skep_actor_queue_depth", "Messages queued in an actor's mailbox.", labels=["actor"]

@@ -12,6 +12,7 @@ because going back to its version would send new connections to stopped tasks.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from operator import is_not
 
 from skep.domain.base import NetworkId, NodeId, ServiceId
 from skep.domain.messages.endpoints import EndpointUpdate, NetworkEntry, NodeEntry, ServiceEndpoints
@@ -138,7 +139,9 @@ class EndpointTable:
         self.position = StatePosition()
         self.applied_version = 0
         self.errors: tuple[NetproxyError, ...] = ()
-        self._services: DeltaMap[ServiceId, ServiceEndpoints] = DeltaMap()  # `held.services`
+        self._services: DeltaMap[ServiceId, ServiceEndpoints] = DeltaMap()
+        self._nodes: DeltaMap[NodeId, NodeEntry] = DeltaMap()
+        self._networks: DeltaMap[NetworkId, NetworkEntry] = DeltaMap()
         self._applying: int | None = None
         self._is_dirty = False  # `held` differs from what the data plane was last given
         self._has_started = False  # at least one apply has been issued
@@ -156,12 +159,9 @@ class EndpointTable:
         match event:
             case StateLoaded(version, services, nodes, networks):
                 self._services = DeltaMap((service.service_id, service) for service in services)
-                self.held = ClusterSnapshot(
-                    version,
-                    self._services,
-                    {node.node_id: node for node in nodes},
-                    {network.network_id: network for network in networks},
-                )
+                self._nodes = DeltaMap((node.node_id, node) for node in nodes)
+                self._networks = DeltaMap((network.network_id, network) for network in networks)
+                self.held = ClusterSnapshot(version, self._services, self._nodes, self._networks)
                 # Without saved state, leave the previous process's configuration in place until a
                 # manager sends the endpoints.
                 return self._apply() if version else []
@@ -230,15 +230,15 @@ class EndpointTable:
             self.applied_version = 0
         self._behind_since = None
         self.needs_full_sync = False
-        services = {item.service_id: item for frame in frames for item in frame.services}
-        nodes = {item.node_id: item for frame in frames for item in frame.nodes}
-        networks = {item.network_id: item for frame in frames for item in frame.networks}
-        # Reuse the objects of unchanged services; see `deltamap.changed_keys`.
-        for service_id, service in self._services.items():
-            if services.get(service_id) == service:
-                services[service_id] = service
-        self.position = frames[-1].position or self.position
-        return self._store(version, DeltaMap(services), nodes, networks)
+        # Unchanged entries keep their objects; see `deltamap.changed`.
+        everything = EndpointUpdate(
+            from_version=0,
+            version=version,
+            removed_services=tuple(self._services),
+            removed_nodes=tuple(self._nodes),
+            removed_networks=tuple(self._networks),
+        )
+        return self._store([everything, *frames])
 
     def _increment(self, frames: list[EndpointUpdate]) -> list[Effect]:
         from_version, version = frames[-1].from_version, frames[-1].version
@@ -252,39 +252,43 @@ class EndpointTable:
                 f"update goes backward, from version {from_version} to {version}"
             )
         self._behind_since = None
-        services: dict[ServiceId, ServiceEndpoints | None] = {}
-        nodes, networks = dict(self.held.nodes), dict(self.held.networks)
-        for frame in frames:
-            services.update(dict.fromkeys(frame.removed_services))
-            for node_id in frame.removed_nodes:
-                nodes.pop(node_id, None)
-            for network_id in frame.removed_networks:
-                networks.pop(network_id, None)
-            services.update((item.service_id, item) for item in frame.services)
-            nodes.update((item.node_id, item) for item in frame.nodes)
-            networks.update((item.network_id, item) for item in frame.networks)
-        self.position = frames[-1].position or self.position
-        return self._store(version, self._services.with_changes(services), nodes, networks)
+        for changes in (item for frame in frames for item in frame.changes):
+            if changes.service_id not in self._services:
+                return self._reconnect(f"update changes the unknown service {changes.service_id}")
+        return self._store(frames)
 
-    def _store(
-        self,
-        version: int,
-        services: DeltaMap[ServiceId, ServiceEndpoints],
-        nodes: dict[NodeId, NodeEntry],
-        networks: dict[NetworkId, NetworkEntry],
-    ) -> list[Effect]:
-        is_same = services is self._services or services == self._services
-        is_same = is_same and (nodes, networks) == (self.held.nodes, self.held.networks)
-        self._services = services
-        self.held = ClusterSnapshot(version, services, nodes, networks)
-        if not is_same or not self._has_started:
+    def _store(self, frames: list[EndpointUpdate]) -> list[Effect]:
+        version = frames[-1].version
+        self.position = frames[-1].position or self.position
+        is_changed = self._merge(frames)
+        self.held = ClusterSnapshot(version, self._services, self._nodes, self._networks)
+        if is_changed or not self._has_started:
             self._is_dirty = True
             applied: list[Effect] = self._apply() if self._applying is None else []
             return [*applied, Save()]
         if self._applying is None and not self._is_behind:
-            # The update contains no changes.
             self.applied_version = version
-        return self._acknowledge()
+        return [] if frames[-1].is_keepalive else self._acknowledge()
+
+    def _merge(self, frames: list[EndpointUpdate]) -> bool:
+        """Merge frames into the entries, and return whether any entry changed."""
+        services: dict[ServiceId, ServiceEndpoints | None] = {}
+        nodes: dict[NodeId, NodeEntry | None] = {}
+        networks: dict[NetworkId, NetworkEntry | None] = {}
+        for frame in frames:
+            services.update(dict.fromkeys(frame.removed_services))
+            nodes.update(dict.fromkeys(frame.removed_nodes))
+            networks.update(dict.fromkeys(frame.removed_networks))
+            services.update((item.service_id, item) for item in frame.services)
+            nodes.update((item.node_id, item) for item in frame.nodes)
+            networks.update((item.network_id, item) for item in frame.networks)
+            for item in () if frame.is_complete else frame.changes:
+                services[item.service_id] = item.apply_to(self._services[item.service_id])
+        before = self._services, self._nodes, self._networks
+        self._services = self._services.with_changes(services)
+        self._nodes = self._nodes.with_changes(nodes)
+        self._networks = self._networks.with_changes(networks)
+        return any(map(is_not, before, (self._services, self._nodes, self._networks)))
 
     def _apply(self) -> list[Effect]:
         assert self._applying is None

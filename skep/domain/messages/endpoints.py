@@ -7,6 +7,7 @@ carries `from_version`. A netproxy at any other version requests the complete st
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 from skep.domain.base import (
     ClusterId,
@@ -18,6 +19,7 @@ from skep.domain.base import (
     TaskId,
     lookup,
     redacted_repr,
+    replace,
 )
 from skep.domain.host_networks import ADDRESSES_ATTRIBUTE, parse_addresses
 from skep.domain.mesh import MeshLocation
@@ -103,8 +105,8 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
     networks: tuple[NetworkAttachment, ...] = ()
     vips: tuple[Vip, ...] = ()
     inactive_endpoints: tuple[Endpoint, ...] = ()
-    """Live tasks on the service's networks that are starting or draining. They receive no new
-    connections, but are reachable at their own addresses.
+    """Live tasks on the service's networks that are starting or draining, sorted by task ID. They
+    receive no new connections, but are reachable at their own addresses.
     """
     router_labels: Pairs = ()
     """The labels that Traefik reads."""
@@ -147,6 +149,30 @@ class ServiceEndpoints(Struct, frozen=True, kw_only=True):
         service may need its peers to connect before it can become healthy.
         """
         return self.endpoints or tuple(task for task in self.inactive_endpoints if task.is_starting)
+
+
+class EndpointChanges(Struct, frozen=True, kw_only=True):
+    """The tasks that have changed in a service that is otherwise unchanged."""
+
+    service_id: ServiceId
+    endpoints: tuple[Endpoint, ...] = ()
+    inactive_endpoints: tuple[Endpoint, ...] = ()
+    removed: tuple[TaskId, ...] = ()
+
+    def apply_to(self, service: ServiceEndpoints) -> ServiceEndpoints:
+        """Return a service with these changes."""
+        changed = {item.task_id for item in (*self.endpoints, *self.inactive_endpoints)}
+        changed.update(self.removed)
+
+        def merge(old: tuple[Endpoint, ...], new: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
+            unchanged = (item for item in old if item.task_id not in changed)
+            return tuple(sorted((*unchanged, *new), key=attrgetter("task_id")))
+
+        return replace(
+            service,
+            endpoints=merge(service.endpoints, self.endpoints),
+            inactive_endpoints=merge(service.inactive_endpoints, self.inactive_endpoints),
+        )
 
 
 class NetworkEntry(Struct, frozen=True, kw_only=True):
@@ -302,6 +328,25 @@ class RouterFiles(Struct, frozen=True, kw_only=True):
     """False if the node no longer runs a router."""
     ports: tuple[int, ...] = ()
     """The router's HTTP and HTTPS ports."""
+    order: tuple[int, ...] = ()
+    """If set, the complete list of certificates, as indexes into the certificates of the stream's
+    previous files followed by `certificates`.
+    """
+
+    def relative_to(self, previous: RouterFiles) -> RouterFiles:
+        """Return these files without the certificates that the receiver already has."""
+        known = set(previous.certificates)
+        added = tuple(item for item in self.certificates if item not in known)
+        indexes = {item: index for index, item in enumerate((*previous.certificates, *added))}
+        order = tuple(indexes[item] for item in self.certificates)
+        return replace(self, certificates=added, order=order)
+
+    def apply_to(self, previous: RouterFiles) -> RouterFiles:
+        """Return the complete files. This reverses `relative_to`."""
+        if not self.order:
+            return self
+        available = (*previous.certificates, *self.certificates)
+        return replace(self, certificates=tuple(available[i] for i in self.order), order=())
 
 
 class LostNodes(Struct, frozen=True, kw_only=True):
@@ -310,6 +355,22 @@ class LostNodes(Struct, frozen=True, kw_only=True):
     node_ids: tuple[NodeId, ...] = ()
     is_leaderless: bool = False
     """Whether the sending manager has no leader, and therefore cannot tell which nodes are lost."""
+    is_incremental: bool = False
+    """Whether the nodes that the stream last listed are still lost, except for `returned`."""
+    returned: tuple[NodeId, ...] = ()
+
+    def relative_to(self, previous: LostNodes) -> LostNodes:
+        """Return only the difference from the list that the receiver already has."""
+        before, after = set(previous.node_ids), set(self.node_ids)
+        added, returned = tuple(sorted(after - before)), tuple(sorted(before - after))
+        return replace(self, node_ids=added, returned=returned, is_incremental=True)
+
+    def apply_to(self, previous: LostNodes) -> LostNodes:
+        """Return the complete list. This reverses `relative_to`."""
+        if not self.is_incremental:
+            return self
+        node_ids = {*previous.node_ids, *self.node_ids}.difference(self.returned)
+        return LostNodes(node_ids=tuple(sorted(node_ids)), is_leaderless=self.is_leaderless)
 
 
 class EndpointUpdate(Struct, frozen=True, kw_only=True):
@@ -340,6 +401,10 @@ class EndpointUpdate(Struct, frozen=True, kw_only=True):
     suspects: PathSuspects | None = None
     position: StatePosition | None = None
     """Identifies the state at `version`."""
+    changes: tuple[EndpointChanges, ...] = ()
+    """Changes to services that the netproxy has at `from_version`."""
+    is_keepalive: bool = False
+    """The update is empty, and needs no acknowledgment. Managers of 0.4.0 await one for each."""
 
 
 class FollowRequest(Struct, frozen=True, kw_only=True):
@@ -364,6 +429,8 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     """The state of the netproxy's endpoints."""
     obeys_port_access: bool = False
     """Whether the netproxy enforces `NetworkEntry.port_access`, or else closes the ports."""
+    accepts_changes: bool = False
+    """Whether the netproxy reads `EndpointUpdate.changes`, and relative `router` and `lost`."""
 
 
 class NetproxyApplied(Struct, frozen=True, kw_only=True):

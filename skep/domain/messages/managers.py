@@ -113,11 +113,11 @@ class ChangeManagersResponse(Struct, frozen=True, kw_only=True):
 
 
 class NetproxyProgress(Struct, frozen=True, kw_only=True):
-    """A netproxy's applied version and errors, as reported by its connected manager."""
+    """The state of a netproxy, as reported by its connected manager."""
 
     node_id: NodeId
     version: int
-    is_connected: bool = True
+    """The applied version. Use it only if the report has no `EndpointProgress`, as in 0.4.0."""
     errors: tuple[NetproxyError, ...] = ()
     instance_id: str = ""
     is_at_node_address: bool = False
@@ -126,6 +126,25 @@ class NetproxyProgress(Struct, frozen=True, kw_only=True):
     is_behind_nat: bool = False
     """Whether the netproxy advertises a private address, but connects from a public one."""
     activity: tuple[ServiceActivity, ...] = ()
+
+
+class AppliedVersion(Struct, frozen=True, kw_only=True):
+    """The version up to which a netproxy has applied the changes that concern it."""
+
+    node_id: NodeId
+    version: int
+
+
+class EndpointProgress(Struct, frozen=True, kw_only=True):
+    """How current a manager's netproxies are. Its size depends only on how many are behind."""
+
+    version: int
+    """The version that every netproxy has applied, except for those in `behind`."""
+    behind: tuple[AppliedVersion, ...] = ()
+    list_version: int = 0
+    """Changes whenever the manager's list of netproxies does, apart from their versions."""
+    is_list_omitted: bool = False
+    """Whether the report omits that list, because the leader has confirmed `list_version`."""
 
 
 class CopyVerdict(Struct, frozen=True, kw_only=True):
@@ -149,6 +168,7 @@ class ManagerReport(Struct, frozen=True, kw_only=True):
     """The Skep version that the manager runs."""
     is_lego_missing: bool = False
     """Whether the manager could not order certificates for domains."""
+    endpoints: EndpointProgress | None = None
 
 
 class ManagerReportResponse(Struct, frozen=True, kw_only=True):
@@ -157,6 +177,8 @@ class ManagerReportResponse(Struct, frozen=True, kw_only=True):
     term: int
     copies: CopyVerdict = CopyVerdict()
     suspects: PathSuspects = PathSuspects()
+    list_version: int = 0
+    """The `EndpointProgress.list_version` of the list that the leader has, or 0."""
 
 
 class BackupClusterRequest(Struct, frozen=True, kw_only=True):

@@ -20,7 +20,7 @@ from skep.manager.api.control.core.idempotency import run_once
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.allocator.core import index
 from skep.manager.orchestration.dispatcher.core import liveness
-from skep.manager.orchestration.dispatcher.core.drain import DrainTracker
+from skep.manager.orchestration.dispatcher.core.netproxies import NetproxyTracker
 from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S, Liveness
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, ServiceReconciler
 from skep.manager.orchestration.orchestrator.core import (
@@ -132,7 +132,7 @@ def _request_dedupe(patch: pytest.MonkeyPatch) -> None:
 
 
 def _connection_draining(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(DrainTracker, "applied_everywhere", lambda *_: True)
+    patch.setattr(NetproxyTracker, "iter_behind", lambda *_: ())
     # The drain window would hide most of the netproxies' lag.
     patch.setattr(stopping, "DRAIN_WINDOW_S", 0.0)
     networks.skip_idle_wait(patch)

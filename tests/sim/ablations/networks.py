@@ -62,10 +62,10 @@ def skip_full_state(patch: pytest.MonkeyPatch) -> None:
     """Send only the known changes, even if there is a gap since the client's version."""
     update_since = EndpointFeed.update_since
 
-    def partial(self: EndpointFeed, version: int, node_id: NodeId, **options: Any) -> list[bytes]:
+    def partial(self: EndpointFeed, version: int, *arguments: Any) -> list[bytes]:
         if 0 < version <= self.version:
             self._floor = 0
-        return update_since(self, version, node_id, **options)
+        return update_since(self, version, *arguments)
 
     patch.setattr(EndpointFeed, "update_since", partial)
 

@@ -27,9 +27,9 @@ class Reports:
 
 
 def combine(view: View, netproxies: Iterable[NetproxyProgress]) -> Reports:
-    """Summarize the netproxies that are connected to any manager."""
+    """Summarize the netproxies that are connected to any manager, apart from their versions."""
     nodes = {node.id: node for node in view.all(Node)}
-    connected = [item for item in netproxies if item.is_connected and item.node_id in nodes]
+    connected = [item for item in netproxies if item.node_id in nodes]
     activity: dict[ServiceId, list[tuple[str, ServiceActivity]]] = {}
     for item in connected:
         for entry in item.activity:
@@ -38,8 +38,4 @@ def combine(view: View, netproxies: Iterable[NetproxyProgress]) -> Reports:
     silent = (
         n.name for n in absent if n.description.has_netproxy and n.state is not NodeState.DOWN
     )
-    return Reports(
-        activity,
-        min((item.version for item in connected), default=math.inf),
-        min(silent, default=""),
-    )
+    return Reports(activity, silent_node=min(silent, default=""))

@@ -89,17 +89,13 @@ class PathSetup:
         self,
         now: float,
         netproxies: Mapping[NodeId, NetproxyProgress],
-        changed_at: Callable[[NodeId], int],
+        has_applied: Callable[[NodeId, NodeId], bool],
     ) -> Set[Pair]:
         """Return the failed paths that were not set up at both ends for the last `SETTLE_S`.
 
-        `changed_at` returns the version at which a node's entry in the endpoint stream changed.
+        `has_applied` returns whether a node's netproxy has applied the current entry of a peer.
         A disconnected netproxy excuses failed paths for only `RESTART_S`.
         """
-
-        def has_applied(node_id: NodeId, peer_id: NodeId) -> bool:
-            return node_id in netproxies and netproxies[node_id].version >= changed_at(peer_id)
-
         self._settled_at = {pair: at for pair, at in self._settled_at.items() if now < at}
         was_absent, self._absent_since = self._absent_since, {}
         for node_id, netproxy in netproxies.items():
@@ -108,7 +104,8 @@ class PathSetup:
                     since = self._absent_since[peer_id] = was_absent.get(peer_id, now)
                     if now - since >= RESTART_S:
                         continue
-                if not (has_applied(node_id, peer_id) and has_applied(peer_id, node_id)):
+                is_applied = has_applied(node_id, peer_id) and has_applied(peer_id, node_id)
+                if peer_id not in netproxies or not is_applied:
                     self._settled_at[node_id, peer_id] = now + SETTLE_S
         return self._settled_at.keys()
 

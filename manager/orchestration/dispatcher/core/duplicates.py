@@ -9,11 +9,11 @@ duplicate, even if its old connection still appears open. Duplicate agents are r
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
-from skep.manager.orchestration.dispatcher.core.drain import REPORT_VALID_S
 
 # Longer than a manager takes to close an unresponsive stream and report that.
 OVERLAP_S = 8.0
@@ -89,34 +89,27 @@ class _Owner:
 class NetproxyDuplicates:
     """Detects duplicates among the netproxies that managers have reported in this term."""
 
-    _reports: dict[NodeId, tuple[float, tuple[NetproxyProgress, ...]]] = field(default_factory=dict)
     _owners: dict[NodeId, _Owner] = field(default_factory=dict)
     _overlapping_since: dict[tuple[NodeId, str], float] = field(default_factory=dict)
     _rejected: dict[str, NodeId] = field(default_factory=dict)
     _checked_at: float = -math.inf
     _verdict: CopyVerdict = field(default_factory=CopyVerdict)
 
-    def reported(
-        self, now: float, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]
-    ) -> CopyVerdict:
-        """Replace a manager's previous report on its connected netproxies.
+    def check(self, now: float, netproxies: Iterable[NetproxyProgress]) -> CopyVerdict:
+        """Judge the connected netproxies. They are read at most once per `CHECK_PERIOD_S`.
 
         Returns:
             The instances that managers should reject, and the nodes with multiple netproxies, which
                 managers should ping.
         """
-        self._reports[manager_id] = now, netproxies
         if now - self._checked_at >= CHECK_PERIOD_S:
             self._checked_at = now
-            self._verdict = self._check(now)
+            self._verdict = self._check(now, tuple(netproxies))
         return self._verdict
 
-    def _check(self, now: float) -> CopyVerdict:
-        valid = [report for at, report in self._reports.values() if now - at <= REPORT_VALID_S]
-        present = {(n.node_id, n.instance_id) for report in valid for n in report if n.instance_id}
-        at_node_address = {
-            n.instance_id for report in valid for n in report if n.is_at_node_address
-        }
+    def _check(self, now: float, netproxies: tuple[NetproxyProgress, ...]) -> CopyVerdict:
+        present = {(n.node_id, n.instance_id) for n in netproxies if n.instance_id}
+        at_node_address = {n.instance_id for n in netproxies if n.is_at_node_address}
         for node_id, instance_id in sorted(present):
             owner = self._owners.get(node_id)
             if (

@@ -4,14 +4,19 @@ Nothing is queued for subscribers. When a subscriber at version v is ready for m
 difference between v and the current version, so a slow subscriber skips intermediate states. The
 difference is limited to what the subscriber's node needs (see `node_view`). Every manager computes
 the same state for a given version, because a subscriber may switch managers at any time.
+
+The *audience* of a change is the nodes that received its entry before it, or receive it afterward.
+Only they are woken for the change, and only they are awaited before a task is stopped.
 """
 
 from __future__ import annotations
 
 import itertools
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Set
-from typing import Generic, TypeVar, cast
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -20,7 +25,9 @@ from skep.domain.base import NetworkId, NodeId, ServiceId, replace
 from skep.domain.ingress import is_router
 from skep.domain.messages.control import WatchAction
 from skep.domain.messages.endpoints import (
+    EndpointChanges,
     EndpointUpdate,
+    LostNodes,
     NetworkAttachment,
     NetworkEntry,
     NodeEntry,
@@ -39,9 +46,10 @@ from skep.domain.spec.service import ServiceSpec
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.endpoints.core.handovers import with_handovers
-from skep.manager.orchestration.endpoints.core.node_view import EndpointIndex, NodeNetworks
+from skep.manager.orchestration.endpoints.core.node_view import EndpointIndex, NodeNetworks, Scope
 from skep.manager.orchestration.endpoints.core.projection import ServiceContext, project_service
 from skep.manager.orchestration.endpoints.core.refusals import project_refusals
+from skep.manager.orchestration.endpoints.core.routers import Routers
 from skep.manager.orchestration.endpoints.core.sleep import with_sleep
 from skep.manager.orchestration.endpoints.core.targets import with_served_targets
 from skep.manager.orchestration.mesh import read_mesh_mtu
@@ -51,11 +59,32 @@ from skep.manager.orchestration.services.revisions import spec_of, stack_name
 
 # Endpoints per frame, at about 100 bytes each. Frames must be small enough not to delay heartbeats.
 FRAME_ENDPOINTS = 1000
-# Maximum number of tombstones for removed services. A subscriber that is further behind receives
-# the full state.
-REMOVED_LIMIT = 10_000
+# After this many new tombstones, the previous generation is discarded. Only a subscriber that is
+# further behind, which a connected one hardly ever is, then receives the full state.
+REMOVED_LIMIT = 5000
 K = TypeVar("K")
 V = TypeVar("V")
+
+
+@dataclass(slots=True)
+class Audience:
+    """The nodes that a commit concerns. It is false if there are none."""
+
+    node_ids: set[NodeId] = field(default_factory=set)
+    is_everyone: bool = False
+
+    def __bool__(self) -> bool:
+        """Return whether any node is concerned."""
+        return self.is_everyone or bool(self.node_ids)
+
+
+class Recipient(NamedTuple):
+    """A netproxy for which updates are built."""
+
+    node_id: NodeId
+    has_router: bool = False
+    accepts_changes: bool = False
+    """See `FollowRequest.accepts_changes`."""
 
 
 class _Entries(Generic[K, V]):
@@ -90,6 +119,15 @@ class _Entries(Generic[K, V]):
         newer = itertools.takewhile(lambda item: item[1] > version, reversed(self.changed.items()))
         return [key for key, _ in newer][::-1]
 
+    def forget(self, version: int) -> None:
+        """Discard the records of changes up to a version."""
+        self.changed = {key: at for key, at in self.changed.items() if at > version}
+
+    @property
+    def tombstone_count(self) -> int:
+        """A lower bound for the number of removed entries that are still tracked."""
+        return max(len(self.changed) - len(self.present), 0)
+
 
 class EndpointFeed:
     """The endpoints of all services, with their networks and nodes.
@@ -97,12 +135,16 @@ class EndpointFeed:
     Attributes:
         version: Store version that the feed reflects.
         last_change: Version at which any entry last changed.
+        routers: The nodes that run an ingress router, and its files.
+        lost: The nodes that are down.
     """
 
     def __init__(self) -> None:
         self.version = 0
         self.last_change = 0
-        self._floor = 0
+        self.routers = Routers()
+        self.lost = LostNodes()
+        self._floor = self._next_floor = self._old_tombstones = 0
         self._services: _Entries[ServiceId, ServiceEndpoints] = _Entries()
         self._nodes: _Entries[NodeId, NodeEntry] = _Entries()
         self._networks: _Entries[NetworkId, NetworkEntry] = _Entries()
@@ -115,8 +157,10 @@ class EndpointFeed:
 
     def reset(self, view: View, version: int) -> None:
         """Rebuild the feed from `view`. Existing subscribers will receive the full state."""
-        self.version = self.last_change = self._floor = version
+        self.version = version
+        self.routers.reset(view)
         self._down_nodes = {row.id for row in view.all(Node) if row.state is NodeState.DOWN}
+        self.lost = LostNodes(node_ids=tuple(sorted(self._down_nodes)))
         self._mass_lost = {row.id for row in view.all(Node) if row.paces_replacements}
         self._predecessors = {row.id: row for row in view.all(Service) if row.handover}
         services = ((row.id, self._project(view, row)) for row in view.all(Service))
@@ -127,77 +171,117 @@ class EndpointFeed:
         self._networks = _Entries(
             (row.id, _project_network(view, row)) for row in view.all(Network)
         )
-        self._index = EndpointIndex(self._services.present.values(), self._ingress())
         self._node_networks = NodeNetworks(view.all(Task))
+        self._start_over()
 
-    def apply(self, view: View, changes: Iterable[Change], version: int) -> bool:
-        """Apply one commit, and return whether any entry changed."""
+    def _start_over(self) -> None:
+        """Make every subscriber receive the full state."""
+        self.last_change = self.version
+        self._forget(self.version)
+        ingress = frozenset(key for key, item in self._networks.present.items() if item.is_ingress)
+        self._index = EndpointIndex(self._services.present.values(), ingress)
+
+    def _forget(self, version: int) -> None:
+        """Discard the history up to a version."""
+        for part in (self._services, self._nodes, self._networks, self._node_networks, self._index):
+            part.forget(version)
+        self._floor, self._next_floor = version, self.version
+        self._old_tombstones = self._count_tombstones()
+
+    def apply(self, view: View, changes: Sequence[Change], version: int) -> Audience:
+        """Apply one commit, and return its audience."""
         self.version = version
+        audience = Audience(set(self.routers.apply(view, changes)))
         services: dict[ServiceId, None] = {}
         stacks: dict[str, None] = {}
-        is_changed = False
         for change in changes:
-            is_changed |= self._apply_change(view, change, services)
+            services.update(dict.fromkeys(self._apply_change(view, change, audience)))
             if isinstance(change.row, Service | Release) and change.row.stack_id:
                 stacks[change.row.stack_id] = None
         entries = [(key, self._project(view, view.get(Service, key))) for key in services]
         entries += (self._project_refusals(view, key) for key in stacks)
         for service_id, projected in entries:
             if self._services.set(service_id, projected, version):
-                is_changed = True
-                self._index.set(service_id, projected)
-        if is_changed:
+                self._add_scope(audience, self._index.set(service_id, projected, version))
+        if any(map(self._changes_everything, changes)):
+            self._start_over()
+            audience.is_everyone = True
+        elif self._count_tombstones() > self._old_tombstones + REMOVED_LIMIT:
+            self._forget(self._next_floor)
+        if audience:
             self.last_change = version
-        if self._index.ingress != (ingress := self._ingress()):
-            # This happens about once in a cluster's lifetime.
-            self._index = EndpointIndex(self._services.present.values(), ingress)
-            self._floor = version
-        if len(self._services.changed) > len(self._services.present) + REMOVED_LIMIT:
-            self._forget_removed()
-        if self._node_networks.tombstone_count > REMOVED_LIMIT:
-            self._node_networks.drop_tombstones()
-            self._floor = version
-        return is_changed
+        return audience
 
-    def _apply_change(self, view: View, change: Change, services: dict[ServiceId, None]) -> bool:
-        """Apply one change, and return whether anything other than a service changed.
+    def _count_tombstones(self) -> int:
+        tracked = (self._services, self._nodes, self._networks, self._node_networks)
+        return sum(entries.tombstone_count for entries in tracked)
 
-        Affected services are added to `services` for the caller to recompute.
+    def _changes_everything(self, change: Change) -> bool:
+        """Return whether a change replaces the ingress network, or finishes an upgrade.
+
+        During an upgrade, nodes get entries from managers that project them differently.
         """
-        affected: Iterable[ServiceId] = ()
-        is_changed = False
+        match change.row, change.old:
+            case Network(id=network_id), _:
+                entry = self._networks.present.get(network_id)
+                is_ingress = entry is not None and entry.is_ingress
+                return is_ingress != (network_id in self._index.ingress)
+            case Cluster() as new, Cluster() as old:
+                return new.feature_level != old.feature_level
+        return False
+
+    def _add_scope(self, audience: Audience, scope: Scope) -> None:
+        audience.is_everyone |= scope.is_public
+        if not audience.is_everyone:
+            audience.node_ids.update(self._node_networks.nodes_on(scope.networks))
+            audience.node_ids.update(self.routers.nodes if scope.is_routed else ())
+
+    def _apply_change(self, view: View, change: Change, audience: Audience) -> Iterable[ServiceId]:
+        """Apply one change to everything but services, and return the services that it affects."""
         match change.row:
             case Task(service_id=service_id) as task:
-                affected = (service_id,)
                 new = None if change.action is WatchAction.REMOVE else task
                 old = change.old if isinstance(change.old, Task) else None
-                is_changed = self._node_networks.apply(old, new, self.version)
+                audience.node_ids.update(self._node_networks.apply(old, new, self.version))
+                return (service_id,)
             case Service(id=service_id):
-                affected = (service_id, *self._track_handover(view, service_id))
-                is_changed = self._track_routers(view, change)
+                audience.is_everyone |= self._track_routers(view, change)
+                return (service_id, *self._track_handover(view, service_id))
             case Node(id=node_id):
-                node = view.get(Node, node_id)
-                node_entry = None if node is None else self._project_node(node)
-                if is_changed := self._nodes.set(node_id, node_entry, self.version):
-                    # Hostnames may contain the node's name.
-                    affected = (s.id for s in view.all(Service) if _has_templated_hostname(s))
-                if read_port_access(view) and _has_other_addresses(change.old, node):
-                    is_changed |= self._update_ingress(view)
-                is_down = node is not None and node.state is NodeState.DOWN
-                is_paced = node is not None and node.paces_replacements
-                for nodes, is_member in ((self._down_nodes, is_down), (self._mass_lost, is_paced)):
-                    if is_member != (node_id in nodes):
-                        nodes.symmetric_difference_update((node_id,))
-                        affected = (*affected, *(t.service_id for t in view.tasks_of_node(node_id)))
+                return self._apply_node(view, node_id, change.old, audience)
             case Network(id=network_id, name=name):
                 network = view.get(Network, network_id)
                 entry = None if network is None else _project_network(view, network)
-                if is_changed := self._networks.set(network_id, entry, self.version):
-                    affected = (s.id for s in view.all(Service) if _uses_network(s, name))
+                if self._networks.set(network_id, entry, self.version):
+                    is_ingress = network_id in self._index.ingress
+                    self._add_scope(audience, Scope(frozenset((network_id,)), is_ingress))
+                    return (row.id for row in view.all(Service) if _uses_network(row, name))
             case Cluster():
-                is_changed = self._update_ingress(view)
-        services.update(dict.fromkeys(affected))
-        return is_changed
+                audience.is_everyone |= self._update_ingress(view)
+        return ()
+
+    def _apply_node(
+        self, view: View, node_id: NodeId, old: object, audience: Audience
+    ) -> list[ServiceId]:
+        """Apply a change to a node. All nodes are peers on the ingress network."""
+        node, affected = view.get(Node, node_id), list[ServiceId]()
+        entry = None if node is None else self._project_node(node)
+        if self._nodes.set(node_id, entry, self.version):
+            audience.is_everyone = True
+            # Hostnames may contain the node's name.
+            affected += (row.id for row in view.all(Service) if _has_templated_hostname(row))
+        if read_port_access(view) and _has_other_addresses(old, node):
+            audience.is_everyone |= self._update_ingress(view)
+        is_down = node is not None and node.state is NodeState.DOWN
+        is_paced = node is not None and node.paces_replacements
+        for nodes, is_member in ((self._down_nodes, is_down), (self._mass_lost, is_paced)):
+            if is_member != (node_id in nodes):
+                nodes.symmetric_difference_update((node_id,))
+                affected += (task.service_id for task in view.tasks_of_node(node_id))
+        if len(self._down_nodes) != len(self.lost.node_ids):
+            self.lost = LostNodes(node_ids=tuple(sorted(self._down_nodes)))
+            audience.is_everyone = True
+        return affected
 
     def _track_handover(self, view: View, service_id: ServiceId) -> list[ServiceId]:
         """Record a service's handover, and return its previous and current successors."""
@@ -263,106 +347,123 @@ class EndpointFeed:
         matches = service.endpoints[place : place + 1]
         return bool(matches) and matches[0].task_id == task.id
 
-    def is_visible(self, node_id: NodeId, service_id: ServiceId, *, has_router: bool) -> bool:
-        """Return whether a node receives a service's endpoints."""
-        encoded, networks = self._index.get(service_id), self._node_networks.for_node(node_id)
-        return encoded is not None and encoded.for_node(networks, has_router=has_router) is not None
+    def is_in_audience(self, node_id: NodeId, service_id: ServiceId, since: int) -> bool:
+        """Return whether a node may have received a service at version `since` or later."""
+        if since < self._floor:
+            return True
+        scope = self._index.scope_since(service_id, since)
+        if scope.is_public or (scope.is_routed and node_id in self.routers.nodes):
+            return True
+        return self._node_networks.has_used(node_id, scope.networks, since)
 
     def update_since(
-        self,
-        version: int,
-        node_id: NodeId,
-        *,
-        has_router: bool,
-        position: StatePosition | None = None,
+        self, version: int, recipient: Recipient, position: StatePosition | None = None
     ) -> list[bytes]:
-        """Return the frames that bring a node's netproxy from `version` to the current version.
+        """Return the frames that bring a netproxy from `version` to the current version.
 
         If `version` is too old or unknown to this feed, the frames contain the node's full state.
-        `position` identifies the current version.
+        There are none if nothing has changed for the node. `position` identifies the current
+        version.
         """
         is_complete = version < self._floor or version > self.version or version == 0
+        if not is_complete and version >= self.last_change:
+            return []
         since = None if is_complete else version
-        node_networks = self._node_networks.for_node(node_id)
-        # Services on these networks have not changed, but their visibility to the node has.
-        moved = () if since is None else self._node_networks.changed_since(node_id, since)
-        services, removed_services = [], []
-        for service_id in dict.fromkeys(
-            (*self._services.since(since), *self._index.services_on(moved))
-        ):
-            encoded = self._index.get(service_id)
-            data = encoded and encoded.for_node(node_networks, has_router=has_router)
-            if encoded and data:
-                services.append((encoded.size, data))
-            else:
-                removed_services.append(service_id)
-        networks = {
-            key: self._networks.present.get(key)
-            if key in node_networks or key in self._index.ingress
-            else None
-            for key in (*self._networks.since(since), *moved)
-        }
-        nodes = {key: self._nodes.present.get(key) for key in self._nodes.since(since)}
         frame = EndpointUpdate(
             from_version=since or 0,
             version=self.version,
             is_complete=is_complete,
             position=position,
         )
+        node_networks = self._node_networks.for_node(recipient.node_id)
+        moved = [] if since is None else self._node_networks.changed_since(recipient.node_id, since)
+        parts, removed_services = self._list_services(recipient, since, moved)
+        networks = {
+            key: self._networks.present.get(key) if is_visible else None
+            for key in (*self._networks.since(since), *moved)
+            if (is_visible := key in node_networks or key in self._index.ingress) or key in moved
+        }
+        nodes = {key: self._nodes.present.get(key) for key in self._nodes.since(since)}
+        if not (is_complete or parts or removed_services or networks or nodes):
+            return []
         first = replace(
             frame,
-            removed_services=() if is_complete else tuple(removed_services),
+            removed_services=tuple(removed_services),
             nodes=tuple(filter(None, nodes.values())),
             removed_nodes=_absent(nodes),
             networks=tuple(filter(None, networks.values())),
-            removed_networks=() if is_complete else _absent(networks),
+            removed_networks=_absent(networks),
         )
-        chunks = _chunks(services)
+        chunks = _chunks(parts)
         return [
-            codec.encode(
-                replace(
-                    first if index == 0 else frame,
-                    # msgspec embeds pre-encoded values verbatim.
-                    services=cast("tuple[ServiceEndpoints, ...]", tuple(chunk)),
-                    is_partial=index < len(chunks) - 1,
-                )
-            )
-            for index, chunk in enumerate(chunks)
+            _encode_frame(first if i == 0 else frame, chunk, is_partial=i < len(chunks) - 1)
+            for i, chunk in enumerate(chunks)
         ]
 
-    def _ingress(self) -> frozenset[NetworkId]:
-        return frozenset(
-            network_id
-            for network_id, network in self._networks.present.items()
-            if network.is_ingress
-        )
+    def _list_services(
+        self, recipient: Recipient, since: int | None, moved: list[NetworkId]
+    ) -> tuple[list[_Part], list[ServiceId]]:
+        """Return the services to send to a node, and the services that it must remove.
+
+        `moved` is the networks that the node has joined or left after version `since`.
+        """
+        node_id, has_router = recipient.node_id, recipient.has_router
+        networks = self._node_networks.for_node(node_id)
+        # The node sees another part of these services, even if they have not changed.
+        revealed = dict.fromkeys(self._index.services_on(moved))
+        parts, removed = [], []
+        for service_id in dict.fromkeys(self._services.since(since)) | revealed:
+            encoded = self._index.get(service_id)
+            if encoded is None or not encoded.scope.includes(networks, has_router=has_router):
+                if since is not None and self.is_in_audience(node_id, service_id, since):
+                    removed.append(service_id)
+                continue
+            task_ids = None
+            if since is not None and recipient.accepts_changes and service_id not in revealed:
+                task_ids = encoded.list_changed(since)
+            if task_ids is None:
+                data = encoded.encode(networks, has_router=has_router)
+                parts.append(_Part(data, encoded.size, is_whole=True))
+            else:
+                data = encoded.encode_changes(networks, task_ids)
+                parts.append(_Part(data, 1 + len(task_ids), is_whole=False))
+        return parts, removed
 
     @property
     def has_labels(self) -> bool:
         """Whether any service has labels for the ingress router."""
         return any(service.router_labels for service in self._services.present.values())
 
-    def _forget_removed(self) -> None:
-        for service_id, version in tuple(self._services.changed.items()):
-            if service_id not in self._services.present:
-                del self._services.changed[service_id]
-                self._floor = max(self._floor, version)
+
+class _Part(NamedTuple):
+    """An encoded `ServiceEndpoints` if `is_whole`, or else `EndpointChanges`."""
+
+    data: msgspec.Raw
+    size: int
+    is_whole: bool
+
+
+def _encode_frame(frame: EndpointUpdate, parts: list[_Part], *, is_partial: bool) -> bytes:
+    # msgspec embeds pre-encoded values verbatim.
+    services = tuple(cast("ServiceEndpoints", part.data) for part in parts if part.is_whole)
+    changes = tuple(cast("EndpointChanges", part.data) for part in parts if not part.is_whole)
+    return codec.encode(replace(frame, services=services, changes=changes, is_partial=is_partial))
 
 
 def _absent(entries: Mapping[K, object | None]) -> tuple[K, ...]:
     return tuple(key for key, entry in entries.items() if entry is None)
 
 
-def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Raw]]:
+def _chunks(parts: Iterable[_Part]) -> list[list[_Part]]:
     """Split services into frames by endpoint count. Always return at least one frame."""
-    chunks: list[list[msgspec.Raw]] = [[]]
+    chunks: list[list[_Part]] = [[]]
     capacity = FRAME_ENDPOINTS
-    for size, data in services:
-        if capacity < size and chunks[-1]:
+    for part in parts:
+        if capacity < part.size and chunks[-1]:
             chunks.append([])
             capacity = FRAME_ENDPOINTS
-        chunks[-1].append(data)
-        capacity -= size
+        chunks[-1].append(part)
+        capacity -= part.size
     return chunks
 
 
@@ -401,7 +502,11 @@ def _project(
         mass_lost_nodes=mass_lost,
     )
     projected = project_service(service, tasks, attachments, context)
-    return projected and with_sleep(with_served_targets(view, projected, service, tasks), service)
+    if projected is None:
+        return None
+    projected = with_sleep(with_served_targets(view, projected, service, tasks), service)
+    inactive = sorted(projected.inactive_endpoints, key=attrgetter("task_id"))
+    return replace(projected, inactive_endpoints=tuple(inactive))
 
 
 class _Hostnames:

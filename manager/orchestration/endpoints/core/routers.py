@@ -17,16 +17,20 @@ from skep.manager.database.store.core.tables import View
 
 
 class Routers:
-    """The nodes that run an ingress router, and the files that the router needs."""
+    """The nodes that run an ingress router, and the files that the router needs.
+
+    Attributes:
+        nodes: The nodes that run a router.
+    """
 
     def __init__(self) -> None:
         self._files = RouterFiles()
         self._services: frozenset[ServiceId] = frozenset()
-        self._nodes: frozenset[NodeId | None] = frozenset()
+        self.nodes: frozenset[NodeId] = frozenset()
 
     def files_for(self, node_id: NodeId) -> RouterFiles | None:
         """Return the router files for a node, or None if it does not run a router."""
-        return self._files if node_id in self._nodes else None
+        return self._files if node_id in self.nodes else None
 
     def reset(self, view: View) -> None:
         """Rebuild all state from `view`."""
@@ -36,9 +40,9 @@ class Routers:
         self._find_nodes(view)
         self._files = _files(view)
 
-    def apply(self, view: View, changes: Iterable[Change]) -> bool:
-        """Apply one commit, and return whether the router nodes or their files changed."""
-        before = (self._nodes, self._files)
+    def apply(self, view: View, changes: Iterable[Change]) -> frozenset[NodeId]:
+        """Apply one commit, and return the nodes whose files changed."""
+        nodes, files = self.nodes, self._files
         for change in changes:
             match change.row:
                 case Secret():
@@ -50,7 +54,9 @@ class Routers:
                     self._files = _files(view)
                 case Task(service_id=service_id) if service_id in self._services:
                     self._find_nodes(view)
-        return before != (self._nodes, self._files)
+        if files != self._files:
+            return nodes | self.nodes
+        return frozenset() if nodes is self.nodes else nodes ^ self.nodes
 
     def _find_nodes(self, view: View) -> None:
         tasks = (
@@ -59,7 +65,7 @@ class Routers:
             for task in view.tasks_of_service(service, include_extra=True)
         )
         placed = (task for task in tasks if is_placed(task) and not task.is_reported)
-        self._nodes = frozenset(task.node_id for task in placed)
+        self.nodes = frozenset(task.node_id for task in placed if task.node_id is not None)
 
 
 def _files(view: View) -> RouterFiles:

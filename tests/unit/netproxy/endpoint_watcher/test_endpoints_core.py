@@ -12,7 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.domain.base import NodeId, ServiceId, TaskId
-from skep.domain.messages.endpoints import Endpoint, EndpointUpdate, NodeEntry, ServiceEndpoints
+from skep.domain.messages.endpoints import (
+    Endpoint,
+    EndpointChanges,
+    EndpointUpdate,
+    NodeEntry,
+    ServiceEndpoints,
+)
 from skep.domain.messages.netproxy_errors import (
     all_ports_error,
     node_error,
@@ -104,6 +110,29 @@ def connected_driver(*services: ServiceEndpoints, version: int = 0) -> Driver:
     driver = loaded_driver(*services, version=version)
     assert driver(StreamOpened()) == [SendFollow(version)]
     return driver
+
+
+def test_keepalive_advances_the_version_without_an_acknowledgment() -> None:
+    driver = connected_driver(web("t1"), version=5)
+    assert driver(received(incremental_update(5, 7, is_keepalive=True))) == []
+    assert driver.table.applied_version == 7
+    assert driver(received(incremental_update(7, 8))) == [SendApplied(8)]
+
+
+def test_changes_are_merged_into_their_service() -> None:
+    driver = connected_driver(web("t2", "t3"), version=5)
+    added = web("t1").endpoints
+    changes = EndpointChanges(service_id=web().service_id, endpoints=added, removed=(TaskId("t3"),))
+    effects = driver(received(incremental_update(5, 6, changes=(changes,))))
+    assert effects == [apply(6, web("t1", "t2")), Save()]
+
+
+def test_changes_to_an_unknown_service_cause_a_full_sync() -> None:
+    driver = connected_driver(web("t1"), version=5)
+    changes = EndpointChanges(service_id=ServiceId("other"))
+    effects = driver(received(incremental_update(5, 6, changes=(changes,))))
+    assert effects == [Reconnect("update changes the unknown service other")]
+    assert driver(StreamOpened()) == [SendFollow(0)]
 
 
 def test_first_full_snapshot_is_applied_saved_and_then_acknowledged() -> None:

@@ -31,12 +31,15 @@ CREATE, GET, LIST = "CreateService", "GetService", "ListServices"
 class FakeDispatcher:
     """A dispatcher that reports what the netproxies have applied."""
 
-    is_applied: bool = True
+    has_applied: bool = True
     problems: tuple[Problem, ...] = ()
     seen: int = 0
 
-    def is_applied_everywhere(self, service_id: ServiceId) -> bool:
-        return self.is_applied
+    def is_applied(self, service_id: ServiceId) -> bool:
+        return self.has_applied
+
+    def describe_late_nodes(self, service_id: ServiceId) -> tuple[str, ...]:
+        return ()
 
     def ingress_problems(self, service_name: str) -> tuple[Problem, ...]:
         self.seen += 1

@@ -185,7 +185,7 @@ def test_service_converges_once_all_netproxies_applied_it() -> None:
         allocated = with_ports(created)
         await setup.store.update(lambda tx: tx.update(allocated))
         for is_applied in (False, True):
-            setup.dispatcher.is_applied = is_applied
+            setup.dispatcher.has_applied = is_applied
             response = await setup.call(LIST, ListServicesRequest(), ListServicesResponse)
             assert [view.is_converged for view in response.services] == [is_applied]
 

@@ -71,7 +71,10 @@ class Dispatcher:
     def ingress_problems(self, service_name: str) -> tuple[()]:
         return ()
 
-    def is_applied_everywhere(self, service_id: str) -> bool:
+    def describe_late_nodes(self, service_id: str) -> tuple[str, ...]:
+        return ()
+
+    def is_applied(self, service_id: str) -> bool:
         return True
 
     def session_of(self, node_id: str) -> str:

@@ -125,7 +125,7 @@ def test_silent_nodes_matter_unless_they_are_down() -> None:
     nodes = [build.node(name, description=description) for name in ("down", "up", "silent")]
     view = begin(replace(nodes[0], state=NodeState.DOWN), *nodes[1:])
     reports = combine(view, [NetproxyProgress(node_id=NodeId("up"), version=3)])
-    assert reports == Reports({}, 3, "silent")
+    assert reports == Reports(silent_node="silent")
 
 
 def test_a_node_reports_only_on_visible_services_and_its_own_tasks() -> None:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from skep.api import codec
-from skep.domain.base import NodeId, StackId, VolumeId
+from skep.domain.base import ClusterId, NodeId, StackId, VolumeId
 from skep.domain.messages.managers import ManagerReport, ManagerReportResponse
 from skep.domain.rows.objects import Cluster, Volume
 from skep.domain.rows.stacks import Stack
@@ -20,6 +20,7 @@ from skep.manager.database.store.core.authors import act_for
 from skep.manager.database.store.core.snapshot import Loader
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
+from skep.manager.orchestration.endpoints.service import EndpointServer
 from skep.manager.orchestration.services import revisions
 from skep.runtime.env import Env
 from tests.support.ledger import build_ledger, copy_on
@@ -50,10 +51,10 @@ def test_deploys_and_the_new_form_wait_for_all_managers() -> None:
         leader = LeaderClient(env)
         leader.is_leader, leader.term = True, raft.term
         leader.manager_ids = frozenset(("m1", "m2", "m3"))
-        verdict = ManagerReportResponse(term=raft.term).copies
-        leader.dispatcher = Mock(manager_reported=AsyncMock(return_value=verdict))
-        leader.dispatcher.paths.suspects = ManagerReportResponse(term=raft.term).suspects
-        reporter = StatusReporter(env, store, leader, Mock(), NodeId("m1"))
+        leader.dispatcher = Mock(manager_reported=AsyncMock())
+        leader.dispatcher.netproxies_reported.return_value = ManagerReportResponse(term=raft.term)
+        endpoints = EndpointServer(env, store, ClusterId("cluster"))
+        reporter = StatusReporter(env, store, leader, endpoints, NodeId("m1"))
 
         for name, level in (("m2", 2), ("m3", 1), ("m3", 2)):
             with pytest.raises(CallError, match="all managers to be upgraded"):

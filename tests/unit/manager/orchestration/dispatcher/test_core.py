@@ -9,10 +9,6 @@ import pytest
 
 from skep.domain.base import NodeId, SessionId, TaskId, replace
 from skep.domain.messages.heartbeats import HeartbeatDatagram, Sender, read_datagram, write_datagram
-from skep.domain.messages.managers import NetproxyProgress
-from skep.domain.messages.netproxy_errors import (
-    port_error,
-)
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task, TaskStatus
@@ -20,11 +16,6 @@ from skep.domain.rows.states import TERMINAL, TaskState
 from skep.explain.conditions import describe_status
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.dispatcher.core.drain import (
-    REPORT_VALID_S,
-    SILENT_GRACE_S,
-    DrainTracker,
-)
 from skep.manager.orchestration.dispatcher.core.heartbeats import (
     INVITATION_TTL_S,
     MAX_INVITATIONS,
@@ -212,78 +203,6 @@ def test_longest_waiting_live_worker_is_invited_next() -> None:
     for node in (*nodes[:3], NodeId("uninvited")):
         invitations.registered(node)
     assert [invitations.invite_next(4.0) for _ in range(3)] == ["first", "second", None]
-
-
-# ------------------------------------------------------------------------------------ drain
-
-
-def progress(node_id: NodeId, version: int, *, is_connected: bool = True) -> NetproxyProgress:
-    return NetproxyProgress(node_id=node_id, version=version, is_connected=is_connected)
-
-
-def test_version_is_applied_everywhere_once_slowest_netproxy_has_it() -> None:
-    drain = DrainTracker(started=0.0)
-    drain.reported(1.0, M1, [progress(N1, 7)])
-    drain.reported(1.0, M2, [progress(N2, 5)])
-    assert drain.applied_everywhere(1.5, [N1, N2], 5)
-    assert not drain.applied_everywhere(1.5, [N1, N2], 6)
-    drain.reported(2.0, M2, [progress(N2, 6)])
-    assert drain.applied_everywhere(2.0, [N1, N2], 6)
-    # A netproxy counts even if its node hasn't registered yet.
-    assert drain.applied_everywhere(2.0, [N1], 6)
-    assert not drain.applied_everywhere(2.0, [N1], 7)
-    assert DrainTracker(started=0.0).applied_everywhere(2.0, [], 99)
-
-
-def test_port_error_is_attributed_only_to_its_service() -> None:
-    drain = DrainTracker(started=0.0)
-    errors = (port_error("web", 80, "taken"), port_error("webshop", 81, "taken"))
-    drain.reported(1.0, M1, [replace(progress(N1, 7), errors=errors), progress(N2, 7)])
-    assert drain.errors_about(1.0, "web") == {N1: errors[:1]}
-    assert drain.errors_about(1.0, "other") == {}
-    # Reports from an unresponsive manager expire.
-    assert drain.errors_about(10.0, "web") == {}
-
-
-def test_lower_version_wins_when_two_managers_report_a_netproxy() -> None:
-    drain = DrainTracker(started=0.0)
-    drain.reported(1.0, M1, [progress(N1, 5)])
-    drain.reported(2.0, M2, [progress(N1, 9)])
-    assert drain.versions(2.0) == {N1: 5}
-    drain.reported(2.5, M1, [])
-    assert drain.versions(2.5) == {N1: 9}
-
-
-def test_reports_of_a_silent_manager_expire() -> None:
-    drain = DrainTracker(started=0.0)
-    drain.reported(1.0, M1, [progress(N1, 5)])
-    drain.reported(3.0, M2, [progress(N1, 9)])
-    assert drain.versions(1.0 + REPORT_VALID_S) == {N1: 5}
-    assert drain.versions(1.1 + REPORT_VALID_S) == {N1: 9}
-
-
-def test_silent_netproxy_delays_draining_for_one_grace_period() -> None:
-    drain = DrainTracker(started=10.0)
-    # A new leader has no reports yet, which must not count as "applied everywhere".
-    assert not drain.applied_everywhere(10.0 + SILENT_GRACE_S, [N1], 1)
-    assert drain.applied_everywhere(10.1 + SILENT_GRACE_S, [N1], 1)
-    drain.reported(20.0, M1, [progress(N1, 5)])
-    drain.reported(21.0, M1, [progress(N1, 5, is_connected=False)])
-    assert not drain.applied_everywhere(20.0 + SILENT_GRACE_S, [N1], 6)
-    assert drain.applied_everywhere(20.1 + SILENT_GRACE_S, [N1], 6)
-
-
-def test_result_for_same_nodes_expires_with_reports_and_grace_period() -> None:
-    drain, nodes = DrainTracker(started=0.0), (N1, N2)
-    drain.reported(1.0, M1, [progress(N1, 5)])
-    drain.reported(2.0, M2, [progress(N2, 9)])
-    assert drain.applied_everywhere(2.0, nodes, 5)
-    # Once M1's report expires, the tracker waits for N1 and then gives up on it.
-    assert not drain.applied_everywhere(1.1 + REPORT_VALID_S, nodes, 5)
-    assert not drain.applied_everywhere(1.0 + SILENT_GRACE_S, nodes, 5)
-    drain.reported(7.0, M2, [progress(N2, 9)])
-    assert drain.applied_everywhere(7.1, nodes, 9)
-    assert not drain.applied_everywhere(7.1, (*nodes, M1), 10)
 
 
 # --------------------------------------------------------------------------------- statuses

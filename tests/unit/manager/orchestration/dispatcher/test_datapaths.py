@@ -56,8 +56,11 @@ class Cluster:
         report = PathReport(failures=listed, unlisted=len(failures) - len(listed))
         self.netproxies[node_id] = replace(self.netproxies[node_id], paths=report)
 
+    def has_applied(self, node_id: NodeId, peer_id: NodeId) -> bool:
+        return node_id in self.netproxies and self.netproxies[node_id].version >= VERSION
+
     def find(self, silent: Iterable[NodeId] = ()) -> dict[NodeId, Faults]:
-        unsettled = self.setup.find_unsettled(self.now, self.netproxies, lambda _: VERSION)
+        unsettled = self.setup.find_unsettled(self.now, self.netproxies, self.has_applied)
         return datapaths.find_faults(self.view, self.netproxies, set(silent), unsettled)
 
     def summarize(self) -> dict[NodeId, bool]:

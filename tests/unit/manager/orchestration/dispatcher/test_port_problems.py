@@ -18,12 +18,8 @@ from skep.domain.spec.service import Port, PortMode
 from skep.explain.state import problem_text
 from skep.manager.database.store.core.command import Database
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.dispatcher.core.drain import (
-    SILENT,
-    SILENT_GRACE_S,
-    DrainTracker,
-    port_problems,
-)
+from skep.manager.orchestration.dispatcher.core.netproxies import SILENT_GRACE_S, NetproxyTracker
+from skep.manager.orchestration.dispatcher.core.port_problems import SILENT, port_problems
 from tests.unit.manager.build import node, service, service_spec, task
 
 N1, N2, M1 = NodeId("n1"), NodeId("n2"), NodeId("m1")
@@ -42,13 +38,13 @@ def problems(
     for row in (WEB, HOSTED, PLAIN, node("n1"), node("n2")):
         tx.create(row)
     tx.create(task("t2", TaskState.RUNNING, service_id=HOSTED.id, node_id=N2))
-    drain = DrainTracker(started=0.0)
+    tracker = NetproxyTracker(0.0)
     reports = [
         NetproxyProgress(node_id=node_id, version=7, errors=messages)
         for node_id, messages in errors.items()
     ]
-    drain.reported(1.0, M1, reports)
-    reported = port_problems(tx, drain, now, subject.name, [N1, N2])
+    tracker.reported(1.0, M1, None, tuple(reports), 7)
+    reported = port_problems(tx, tracker, now, subject.name, [N1, N2])
     return tuple(str(problem_text(problem)) for problem in reported)
 
 

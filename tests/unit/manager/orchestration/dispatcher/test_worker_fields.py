@@ -238,7 +238,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "TaskActivity": {MATCHED: "task_id", SCALAR: "is_idle"},
     "FollowRequest": {
         MATCHED: "format cluster_id node_id applied_version instance_id address boot_id",
-        SCALAR: "has_labels obeys_port_access",
+        SCALAR: "has_labels obeys_port_access accepts_changes",
         NESTED: "position",
     },
     "PathReport": {NESTED: "failures relays", VALIDATED: "unlisted"},
@@ -252,7 +252,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     "NetproxyError": {
         BOUNDED: "message service_name",
         VALIDATED: "port",
-        SCALAR: "scope is_port_held",
+        SCALAR: "scope is_port_held router_version",
     },
     "Diagnosis": {
         MATCHED: "query_id",

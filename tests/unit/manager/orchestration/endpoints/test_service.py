@@ -4,106 +4,59 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 from skep.api import codec
-from skep.domain.base import ClusterId, NodeId, ServiceId, Struct, TaskId, replace
+from skep.domain.base import NodeId, ServiceId, StackId, Struct, TaskId, replace
 from skep.domain.ingress import ROUTER
-from skep.domain.messages.control import WatchAction
 from skep.domain.messages.endpoints import (
-    ENDPOINT_FORMAT,
     Diagnosis,
     EndpointUpdate,
-    FollowRequest,
     NetproxyApplied,
     NetproxyMessage,
     ServiceEndpoints,
 )
-from skep.domain.messages.managers import CopyVerdict
+from skep.domain.messages.managers import AppliedVersion, CopyVerdict
 from skep.domain.messages.netproxy_errors import (
     all_ports_error,
     port_error,
 )
 from skep.domain.rows.nodes import NodeState
-from skep.domain.rows.objects import Object
-from skep.domain.rows.positions import StatePosition
+from skep.domain.rows.releases import Release, ReleaseKind, SpecChange
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
+from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.spec.container import ContainerSpec
-from skep.domain.spec.service import Port
+from skep.domain.spec.service import Port, StackSpec
 from skep.errors import CallError, Code, StreamBroken
-from skep.manager.database.store.core.command import Change
-from skep.manager.database.store.core.tables import Tables
 from skep.manager.orchestration.endpoints.core.errors import ERRORS_LIMIT, OVERFLOW, limit_errors
+from skep.manager.orchestration.endpoints.core.feed import Recipient
 from skep.manager.orchestration.endpoints.core.reverts import REGISTRATION_S
 from skep.manager.orchestration.endpoints.service import (
     COALESCE_S,
+    KEEPALIVE_S,
     NODE_STREAMS_LIMIT,
+    UPDATES_PER_S,
     EndpointServer,
 )
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, service, service_spec, task
+from tests.unit.manager.orchestration.endpoints.feeds import (
+    ON_NET1,
+    network,
+    on_networks,
+    serving_task,
+)
+from tests.unit.manager.orchestration.endpoints.servers import (
+    CLUSTER,
+    FakeStore,
+    follow,
+    open_stream,
+    versions_sent,
+)
 from tests.unit.manager.streams import FakeStream
-
-CLUSTER = ClusterId("c1")
-
-
-class FakeStore:
-    """A fake store with tables and one subscriber."""
-
-    def __init__(self) -> None:
-        self.tables, self.version = Tables(), 1
-        self._row = service()
-        self.tables.put(self._row)
-        self._subscriber: Callable[[list[Change]], None] = lambda _: None
-        self.has_caught_up = True
-        self.position = StatePosition()
-
-    def contains(self, position: StatePosition) -> bool:
-        """See `Store.contains`."""
-        return True
-
-    def subscribe(self, subscriber: Callable[[list[Change]], None]) -> None:
-        self._subscriber = subscriber
-
-    def commit(self) -> None:
-        """Commit a change to the service's published port."""
-        old, self.version = self._row, self.version + 1
-        self._row = replace(old, ports=(Port(target=80, published=8000 + self.version),))
-        self.put(self._row, old)
-
-    def put(self, row: Object, old: Object) -> None:
-        self.tables.put(row)
-        self._subscriber([Change(self.version, WatchAction.UPDATE, row, old)])
-
-
-def versions_sent(stream: FakeStream) -> list[int]:
-    """Return the versions sent to a netproxy, ignoring keepalives."""
-    updates = stream.messages(EndpointUpdate)
-    return [update.version for update in updates if update.services or update.is_complete]
-
-
-def follow(env: Env, server: EndpointServer, node: str) -> FakeStream:
-    return open_stream(env, server, "", node)[0]
-
-
-def open_stream(
-    env: Env, server: EndpointServer, instance: str, node: str = "n1", **fields: Any
-) -> tuple[FakeStream, asyncio.Task[None]]:
-    """Open a netproxy stream, and return it with the task that serves it."""
-    stream = FakeStream()
-    hello = FollowRequest(
-        format=ENDPOINT_FORMAT,
-        cluster_id=CLUSTER,
-        node_id=NodeId(node),
-        instance_id=instance,
-        **fields,
-    )
-    stream.deliver(NetproxyMessage(follow=hello))
-    return stream, env.spawn(node, server.serve(stream))
 
 
 def test_first_change_is_sent_immediately_and_later_changes_are_coalesced() -> None:
@@ -123,6 +76,99 @@ def test_first_change_is_sent_immediately_and_later_changes_are_coalesced() -> N
         assert versions_sent(stream) == [1, 2]
         await asyncio.sleep(COALESCE_S)
         assert versions_sent(stream) == [1, 2, 7]
+
+    in_simulation(run)
+
+
+def acknowledge(stream: FakeStream, version: int) -> None:
+    stream.deliver(NetproxyMessage(applied=NetproxyApplied(version=version)))
+
+
+def test_only_the_audience_is_woken_and_reported_as_behind() -> None:
+    async def run(env: Env) -> None:
+        store = FakeStore()
+        store.tables.put(on_networks(service(), "net1"))
+        store.tables.put(network(1, 4097))
+        store.tables.put(first := serving_task("t1", attachments=ON_NET1))
+        server = EndpointServer(env, store, CLUSTER)
+        server.start()
+        member, other = follow(env, server, "n1"), follow(env, server, "n2")
+        await asyncio.sleep(0.1)
+        assert [item.version for item in server.progress().behind] == [0, 0]
+        acknowledge(member, 1)
+        acknowledge(other, 1)
+        await asyncio.sleep(0.1)
+        count, idle = len(other.messages(EndpointUpdate)), server.progress()
+        assert idle.behind == ()
+
+        store.version = 2
+        store.put(serving_task("t1", attachments=ON_NET1, address="other"), first)
+        behind = replace(idle, version=2, behind=(AppliedVersion(node_id=NodeId("n1"), version=1),))
+        assert server.progress() == behind
+        await asyncio.sleep(0.1)
+        assert len(other.messages(EndpointUpdate)) == count
+        # A keepalive advances the version, but is no substitute for the acknowledgment.
+        await asyncio.sleep(KEEPALIVE_S)
+        for stream in (member, other):
+            last = stream.messages(EndpointUpdate)[-1]
+            assert (last.version, last.is_keepalive) == (2, True)
+        assert server.progress() == behind
+        # A leader of 0.4.0 reads only these versions.
+        assert {n.node_id: n.version for n in server.list_netproxies()} == {"n1": 1, "n2": 2}
+        acknowledge(member, 2)
+        await asyncio.sleep(0.1)
+        assert server.progress() == replace(idle, version=2)
+
+    in_simulation(run)
+
+
+def test_updates_for_a_large_audience_are_paced() -> None:
+    async def run(env: Env) -> None:
+        store = FakeStore()
+        server = EndpointServer(env, store, CLUSTER)
+        server.start()
+        streams = [follow(env, server, f"n{number}") for number in range(200)]
+        await asyncio.sleep(1.0)
+        for _ in range(100):
+            store.commit()
+            await asyncio.sleep(0.01)
+        assert sum(len(versions_sent(stream)) - 2 for stream in streams) <= UPDATES_PER_S
+        await asyncio.sleep(len(streams) / UPDATES_PER_S)
+        assert {versions_sent(stream)[-1] for stream in streams} == {store.version}
+
+    in_simulation(run)
+
+
+def test_refusal_ends_with_its_release_although_no_service_changes() -> None:
+    async def run(env: Env) -> None:
+        store, stack_id = FakeStore(), StackId("k1")
+        rule = ("traefik.http.routers.a.rule", "Host(`a`)")
+        login = ("traefik.http.middlewares.login.basicauth.users", "admin:x")
+        labels = (login, ("traefik.http.routers.a.middlewares", "login"), rule)
+        change = SpecChange(name="admin", before=service_spec("admin", labels=labels), revision=1)
+        status = StackUpdate(state=UpdateState.UPDATING, revision=2)
+        release = Release(
+            id="r1",
+            stack_id=stack_id,
+            kind=ReleaseKind.UPDATE,
+            number=2,
+            changes=(change,),
+            status=status,
+        )
+        broader = service_spec(labels=((rule[0], "Host(`a`) && PathPrefix(`/b`)"),))
+        stack = Stack(id=stack_id, name="shop", spec=StackSpec(name="shop"))
+        for row in (stack, release, service(spec=broader, stack_id=stack_id)):
+            store.tables.put(row)
+        server = EndpointServer(env, store, CLUSTER)
+        server.start()
+
+        def list_names() -> set[str]:
+            (frame,) = server.feed.update_since(0, Recipient(NodeId("n1"), has_router=True))
+            return {item.name for item in codec.decode(EndpointUpdate, frame).services}
+
+        assert "shop/refusals" in list_names()
+        store.put(replace(release, status=replace(status, state=UpdateState.COMPLETED)), release)
+        assert "shop/refusals" not in list_names()
 
     in_simulation(run)
 
@@ -319,7 +365,7 @@ def test_contested_netproxy_that_does_not_respond_is_disconnected() -> None:
         alive.deliver(NetproxyMessage(diagnosis=response))
         with contextlib.suppress(StreamBroken):
             await dead_served
-        assert [entry.instance_id for entry in server.progress()] == ["alive"]
+        assert [entry.instance_id for entry in server.list_netproxies()] == ["alive"]
 
     in_simulation(run)
 
@@ -335,7 +381,9 @@ def test_stored_and_logged_netproxy_errors_are_limited(caplog: pytest.LogCapture
         )
         stream.deliver(NetproxyMessage(applied=NetproxyApplied(version=1, errors=errors)))
         await asyncio.sleep(1.0)
-        assert [progress.errors for progress in server.progress()] == [(*errors[:3], errors[-1])]
+        assert [progress.errors for progress in server.list_netproxies()] == [
+            (*errors[:3], errors[-1])
+        ]
         assert not served.done()
 
     in_simulation(run)
@@ -357,6 +405,6 @@ def test_a_node_has_a_limited_number_of_streams() -> None:
         open_stream(env, server, "next")
         open_stream(env, server, "other", "n2")
         await asyncio.sleep(1.0)
-        assert {"next", "other"} <= {progress.instance_id for progress in server.progress()}
+        assert {"next", "other"} <= {progress.instance_id for progress in server.list_netproxies()}
 
     in_simulation(run)
