@@ -206,6 +206,7 @@ SCENARIOS = {
     "history": "tests.sim.scenarios.history:history",
     "canary-evidence": "tests.sim.scenarios.canary_evidence:canary_evidence",
     "replaced-canary": "tests.sim.scenarios.canaries:replaced_canary",
+    "audiences": "tests.sim.scenarios.audiences:audiences",
     "callers": "tests.sim.scenarios.callers:callers",
     "undecided": "tests.sim.scenarios.undecided:undecided",
     "judged-canaries": "tests.sim.scenarios.judged_canaries:judged_canaries",

@@ -214,6 +214,7 @@ STEPS = (
     "interrupted-backups",
     "shrinking-backups",
     "displaced-backups",
+    "audiences",
     "callers",
     "judged-canaries",
     "canary-evidence",

@@ -20,8 +20,8 @@ from skep.manager.api.control.core.idempotency import run_once
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.allocator.core import index
 from skep.manager.orchestration.dispatcher.core import liveness
-from skep.manager.orchestration.dispatcher.core.netproxies import NetproxyTracker
 from skep.manager.orchestration.dispatcher.core.liveness import GRACE_S, Liveness
+from skep.manager.orchestration.dispatcher.core.netproxies import NetproxyTracker
 from skep.manager.orchestration.orchestrator.actor import Orchestrator, ServiceReconciler
 from skep.manager.orchestration.orchestrator.core import (
     eviction,
@@ -51,6 +51,7 @@ from tests.sim.ablations import (
     affinity,
     agent_time,
     analysis,
+    audiences,
     auto_updates,
     autoscaling,
     backups,
@@ -615,6 +616,7 @@ ABLATIONS = {
     **handovers.HANDOVERS,
     **history.HISTORY,
     **analysis.ANALYSIS,
+    **audiences.AUDIENCES,
     **callers.CALLERS,
     **identity.IDENTITY,
     **jobs.JOBS,

@@ -46,6 +46,6 @@ RENUMBERING = {
         ("the mesh's MTU fits every node", _ignore_interfaces, "1456 was accepted"),
         ("addresses move with the ingress subnet", _keep_allocations, "not a host address"),
         ("running tasks get their new addresses", _keep_links, "which does not respond"),
-        ("a new MTU reaches the nodes", _keep_mtu, "has the old MTU"),
+        ("a new MTU reaches the nodes", _keep_mtu, "networks differ"),
     )
 }

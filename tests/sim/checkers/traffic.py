@@ -181,6 +181,10 @@ class TrafficChecker:
                         f"{left.task_id}, which left at {left.at:.3f} in version {left.version}"
                     )
 
+    def find_departure(self, task_id: TaskId) -> Departure | None:
+        """Return when a task left, or None if it is serving or has never served."""
+        return self._left.get(task_id)
+
     def routes_to(self, task: Task, network_state: NetworkState) -> list[str]:
         """Describe the routes over which a machine can still reach a task."""
         places = set(_places(task.attachments))

@@ -33,10 +33,13 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.server.node import ManagerNode
 from skep.runtime.env import Env
+from skep.worker.core.stopping import DRAIN_DEADLINE_S
 from skep.worker.core.task import TaskMachine
 from tests.sim.checkers.clients import ClientChecker
 from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.checkers.data import Process
+from tests.sim.checkers.traffic import SETTLED_S
+from tests.sim.checkers.views import ViewChecker
 from tests.sim.cluster.connections import OpenConnections
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.machine import (
@@ -93,6 +96,7 @@ class SimCluster:
         self.world = world
         self.checker = ClusterChecker(world, is_calm=is_calm)
         self._clients = ClientChecker(lambda text: world.problem(f"violation: {text}"))
+        self._views = ViewChecker(lambda text: world.problem(f"violation: {text}"))
         self.managers: dict[str, ManagerNode] = {}
         self.workers: list[Worker] = []
         # Clones, and machines from before a restore, which may still be running tasks.
@@ -296,9 +300,11 @@ class SimCluster:
             return  # Machines may have endpoints and secrets from another history.
         managers = self.processes[: len(self._names)]
         for worker in self.workers:
-            is_calm = worker.plane_behavior.is_calm()
-            if not is_calm or is_troubled(self.world, [*managers, worker.proxy]):
+            has_fault = is_troubled(self.world, [*managers, worker.proxy])
+            if has_fault or not worker.plane_behavior.is_calm():
                 worker.quiet_since = now
+            if has_fault or not worker.progress.is_connected:
+                worker.connected_since = now
             if self.has_storage:
                 if is_troubled(self.world, [*managers, worker.agent]):
                     worker.reachable_since = now
@@ -309,9 +315,10 @@ class SimCluster:
         self.checker.traffic.check([worker.network_state() for worker in self.workers], now)
         self.checker.groups.check(self.world, self.workers)
         is_slow = any(p.is_paused or is_disk_troubled(p) for p in managers)
-        self._clients.check(
-            None if is_slow else self.leader(), [*self.workers, *self.outsiders], now
-        )
+        leader = None if is_slow else self.leader()
+        self._clients.check(leader, [*self.workers, *self.outsiders], now)
+        if leader is not None:
+            self._views.check(leader.store, self.workers, now)
 
     def _volume_deleted(self, worker: Worker, removed: RemovedVolume) -> None:
         running = [assignment.task for assignment in worker.host.assignments()]
@@ -408,13 +415,21 @@ class SimCluster:
         self.checker.traffic.check(network_states, now)
         if machine.status.state is TaskState.STARTING:
             return  # It is only a backend of last resort, and is not drained.
+        # A task that is older than its service's first port or network has no drain.
+        has_drain = bool(assignment.spec.ports or task.attachments)
+        left = self.checker.traffic.find_departure(task.id) if has_drain else None
         # Right after a reboot, a netproxy only knows its saved endpoints.
-        for network_state in (peer.network_state() for peer in self.workers if peer.has_synced):
-            if routes := self.checker.traffic.routes_to(task, network_state):
-                details = (
-                    f"{task.id} on {worker.name}: {network_state.name} via {', '.join(routes)}"
-                )
+        for peer in (peer for peer in self.workers if peer.has_synced):
+            routes = self.checker.traffic.routes_to(task, peer.network_state())
+            routes += ["its router"] * peer.has_route_to(task)
+            details = f"{task.id} on {worker.name}: {peer.name} via {', '.join(routes)}"
+            if routes:
                 self._report_if_calm("signaled while in use", details)
+            if routes and left and peer.connected_since + SETTLED_S < left.at:
+                # Whatever else fails, only the worker's deadline may end this drain.
+                is_due = now >= left.at + DRAIN_DEADLINE_S
+                if machine._is_drained or not is_due:
+                    self.world.problem(f"violation: the drain ended early for {details}")
 
     def _check_requests(self, worker: Worker, machine: TaskMachine) -> None:
         """Check that a task has no requests in flight when it gets its stop signal."""

@@ -28,6 +28,7 @@ from skep.domain.rows.nodes import (
     NodeRole,
     RemovedVolume,
 )
+from skep.domain.rows.objects import Task
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.netproxy.adapters.sleep import start_monitor
 from skep.netproxy.adapters.status import find_readiness
@@ -79,14 +80,24 @@ DELETION_S = 0.5
 
 
 class ObservedNetwork:
-    """Wraps a `NodeNetwork` to record the version that is being applied."""
+    """Wraps a `NodeNetwork` to record what it is given.
+
+    Attributes:
+        snapshot: The snapshot that is being applied, or else the last one.
+        routes: The last snapshot that was applied completely, which a router would have.
+        resumed: While it is clear, nothing is applied.
+    """
 
     def __init__(self, network: NodeNetwork) -> None:
         self.network = network
         self.paths = network.paths
         self.departures = network.departures
         self.applying: int | None = None
-        self.snapshot = ClusterSnapshot()
+        self.snapshot = self.routes = ClusterSnapshot()
+        self.lost_nodes: Collection[NodeId] | None = None
+        self.router_files: RouterFiles | None = None
+        self.resumed = asyncio.Event()
+        self.resumed.set()
         self.first_version = 0
         """The first version that was applied, which after a restart is the saved one."""
 
@@ -94,14 +105,19 @@ class ObservedNetwork:
         self.first_version = self.first_version or snapshot.version
         self.applying, self.snapshot = snapshot.version, snapshot
         try:
-            return await self.network.apply(snapshot)
+            await self.resumed.wait()
+            errors = await self.network.apply(snapshot)
         finally:
             self.applying = None
+        self.routes = snapshot
+        return errors
 
     def route(self, files: RouterFiles) -> None:
+        self.router_files = files
         self.network.route(files)
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
+        self.lost_nodes = node_ids
         self.network.set_lost_nodes(node_ids)
 
     async def diagnose(self, question: NetworkQuery) -> Diagnosis:
@@ -128,6 +144,7 @@ class Worker:
         read_cpu_ns, read_router: Return the cumulative counters that the leader polls.
         overlay: If set, the netproxy probes its data paths on this overlay.
         quiet_since: Time since which no fault has kept the netproxy from being up to date.
+        connected_since: Like `quiet_since`, but a slow or failing data plane does not count.
         reachable_since: Time since which managers have been able to reach the agent.
     """
 
@@ -190,7 +207,7 @@ class Worker:
         self.resolver: ImageResolver | None = None
         self.check_image: CheckImage | None = None
         self.architecture = ""
-        self.quiet_since = self.reachable_since = world.now()
+        self.quiet_since = self.connected_since = self.reachable_since = world.now()
 
     def network_state(self) -> NetworkState:
         """Return the machine's current network state."""
@@ -201,6 +218,14 @@ class Worker:
         return NetworkState(
             self.name, self.kernel, self.plane, version if is_valid else 0, self.quiet_since
         )
+
+    def has_route_to(self, task: Task) -> bool:
+        """Return whether the machine's ingress router may choose a task."""
+        services = {} if self.network is None else self.network.routes.services
+        service = services.get(task.service_id)
+        if service is None or not service.router_labels:
+            return False
+        return any(endpoint.task_id == task.id for endpoint in service.endpoints)
 
     @property
     def has_synced(self) -> bool:
