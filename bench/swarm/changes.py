@@ -93,8 +93,14 @@ class Phases:
             for name in (PRIVATE, PUBLISHED):
                 await self._release(name)
             await asyncio.sleep(self.schedule.period_s)
-            for name in [*self.schedule.phases] * self.schedule.rounds:
-                await self._measure(name)
+            names = [*self.schedule.phases]
+            for _ in range(self.schedule.rounds):
+                for name in names:
+                    await self._measure(name)
+                # Managers write the metrics history once a minute. A full round takes a minute too,
+                # so the same phase would pay for that every time.
+                if len(names) == len(PHASES):
+                    names.append(names.pop(0))
 
     async def _release(self, name: str) -> None:
         """Deploy a new release of a small stack, and wait until the old tasks have stopped."""
