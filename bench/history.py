@@ -35,6 +35,7 @@ from skep.domain.messages.history import (
     SampleBatch,
     Subject,
 )
+from skep.domain.samples import pack_batch
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.timeseries.adapters.threaded import ThreadedDatabase
 from skep.manager.cluster.timeseries.core.retention import HOUR_S
@@ -156,7 +157,7 @@ def _report(node: int, now_s: int) -> HistoryReport:
     tasks = range(node, SERVICES * REPLICAS, NODES)
     times = (now_s - STEP_S, now_s)
     moments = (SampleBatch(at_s=at_s, samples=tuple(map(reading, tasks))) for at_s in times)
-    return HistoryReport(now_s=now_s, batches=tuple(moments))
+    return HistoryReport(now_s=now_s, packed_batches=tuple(map(pack_batch, moments)))
 
 
 def _agents(

@@ -24,7 +24,7 @@ from bench.neighbours.attacker import (
 from skep.client import ClientError
 from skep.domain.messages.history import MEASURES, HistoryScope, Subject
 from skep.manager.cluster.timeseries.adapters.database import Database
-from skep.manager.cluster.timeseries.core.minutes import POINTS, Minute, SeriesKey
+from skep.manager.cluster.timeseries.core.minutes import POINTS, Block, Layout, SeriesKey
 
 PORT = 7000
 # The path selects the status code.
@@ -85,12 +85,15 @@ async def create_series(attacker: Attacker) -> None:
 
 def store_history(path: Path, tasks: int) -> None:
     """Add an hour of samples to a manager's history. No machine could run that many tasks."""
-    points = array("f", range(POINTS * len(MEASURES[Subject.TASK])))
+    row = array("f", range(len(MEASURES[Subject.TASK]))).tobytes()
     now_s = int(time.time()) // 60 * 60
+    spans = {
+        SeriesKey(Subject.TASK, "node", "crowd", str(slot)): slice(start, start + len(row))
+        for slot, start in enumerate(range(0, tasks * len(row), len(row)))
+    }
+    layout, rows = Layout(spans, tasks * len(row)), (row * tasks,) * POINTS
     with contextlib.closing(Database(path)) as database:
-        for slot in range(tasks):
-            series = SeriesKey(Subject.TASK, "node", "crowd", str(slot))
-            database.write(Minute(series, at_s, points) for at_s in range(now_s - 3600, now_s, 60))
+        database.write(Block(at_s, "node", layout, rows) for at_s in range(now_s - 3600, now_s, 60))
 
 
 async def query_history(attacker: Attacker) -> None:

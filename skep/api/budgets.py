@@ -229,7 +229,8 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     },
     "ImageReport": {"digest": WORD, "problem": TEXT, "cached_id": TEXT},
     # Agents send up to 60 at a time.
-    "HistoryReport": {"batches": Budget(items=120)},
+    "HistoryReport": {"batches": Budget(items=120), "packed_batches": Budget(items=120)},
+    "PackedBatch": {"series": Budget(length=3 * MIB), "values": Budget(length=MIB)},
     "SampleBatch": {
         "samples": Budget(items=REPORT_SAMPLES_LIMIT, total=REPORT_SAMPLES_LIMIT),
     },

@@ -18,10 +18,12 @@ from skep.domain.messages.history import (
     STEP_S,
     HistoryReport,
     HistoryReportResponse,
+    PackedBatch,
     Sample,
     SampleBatch,
 )
 from skep.domain.metric_accounts import interleave
+from skep.domain.samples import count_samples, pack_batch, unpack_batch
 from skep.errors import CallError
 from skep.runtime.env import Env
 from skep.worker.images.managers import ManagerClient
@@ -49,7 +51,7 @@ class Recorder:
         self._env = env
         self._managers = managers
         self._read = read
-        self._batches: deque[SampleBatch] = deque(maxlen=MAX_BUFFERED_BATCHES)
+        self._batches: deque[PackedBatch] = deque(maxlen=MAX_BUFFERED_BATCHES)
 
     async def run(self) -> None:
         """Collect and report samples every `STEP_S` seconds, aligned to the wall clock."""
@@ -64,7 +66,8 @@ class Recorder:
                 continue
             at_s = self._env.wall() // SECOND_NS // STEP_S * STEP_S
             if samples:
-                self._batches.append(SampleBatch(at_s=at_s, samples=select_samples(samples)))
+                batch = SampleBatch(at_s=at_s, samples=select_samples(samples))
+                self._batches.append(pack_batch(batch))
             # Request metrics are not held back, because users watch them during a release.
             has_routes = any(sample.subject in REQUEST_SUBJECTS for sample in samples)
             is_due = has_routes or len(self._batches) >= MIN_BATCHES_PER_REPORT
@@ -74,9 +77,9 @@ class Recorder:
 
     async def _report(self) -> None:
         batches = select_batch(self._batches)
-        report = HistoryReport(now_s=self._env.wall() // SECOND_NS, batches=batches)
         try:
-            await self._managers.call(REPORT, report, HistoryReportResponse)
+            if not (await self._send(packed_batches=batches)).accepts_packed:
+                await self._send(batches=tuple(map(unpack_batch, batches)))
         except CallError as error:
             log.debug("history reported=no why=%s", error)
             return
@@ -84,6 +87,13 @@ class Recorder:
             # The oldest batches may have been evicted during the call.
             if self._batches and self._batches[0] is batch:
                 self._batches.popleft()
+
+    async def _send(
+        self, batches: tuple[SampleBatch, ...] = (), packed_batches: tuple[PackedBatch, ...] = ()
+    ) -> HistoryReportResponse:
+        now_s = self._env.wall() // SECOND_NS
+        report = HistoryReport(now_s=now_s, batches=batches, packed_batches=packed_batches)
+        return await self._managers.call(REPORT, report, HistoryReportResponse)
 
 
 def select_samples(samples: tuple[Sample, ...]) -> tuple[Sample, ...]:
@@ -99,8 +109,8 @@ def select_samples(samples: tuple[Sample, ...]) -> tuple[Sample, ...]:
     return tuple(interleave(ordered, lambda sample: sample.subject)[:READINGS_LIMIT])
 
 
-def select_batch(moments: Iterable[SampleBatch]) -> tuple[SampleBatch, ...]:
+def select_batch(moments: Iterable[PackedBatch]) -> tuple[PackedBatch, ...]:
     """Return as many of the oldest sample batches as fit in one report."""
     first = tuple(itertools.islice(moments, MAX_BATCHES_PER_REPORT))
-    totals = itertools.accumulate(len(moment.samples) for moment in first)
+    totals = itertools.accumulate(map(count_samples, first))
     return first[: sum(total <= REPORT_SAMPLES_LIMIT for total in totals)]

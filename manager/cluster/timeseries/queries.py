@@ -102,7 +102,7 @@ class Queries:
         caller = current_caller.get()
 
         async def read() -> tuple[RangeQuery | None, Table] | OSError:
-            started_at, recent = self._env.now(), tuple(self._minutes.all())
+            started_at, recent = self._env.now(), self._minutes.all()
             try:
                 fitted = await disk.fit(query, recent)
                 return fitted, Table() if fitted is None else await disk.read(fitted, recent)

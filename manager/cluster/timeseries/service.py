@@ -12,10 +12,11 @@ from collections import Counter
 from functools import partial
 
 from skep.api import codec
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import current_caller
 from skep.domain.ingress import is_router
 from skep.domain.messages.history import (
+    REPORT_SAMPLES_LIMIT,
     STEP_S,
     Annotation,
     FollowHistoryRequest,
@@ -23,11 +24,12 @@ from skep.domain.messages.history import (
     GetHistoryRequest,
     HistoryReport,
     HistoryReportResponse,
-    SampleBatch,
+    PackedBatch,
     Subject,
 )
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
+from skep.domain.samples import count_samples, list_services, pack_batch
 from skep.errors import CallError, Code
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.timeseries.core.annotations import CRASH, annotation_for
@@ -62,7 +64,6 @@ CALL_DEADLINE_S = 5.0
 SKEW_S = 2
 # Fits a report with the maximum number of samples of the largest kind, with long names.
 REPORT_LIMIT_BYTES = 3 * 1024**2
-NAME_LIMIT = 300
 # Annotations of each kind that an account can add in an hour. They share the file with the samples.
 ACCOUNT_ANNOTATIONS_LIMIT = 500
 # Nodes may report the series of a service that no longer exists, whoever owned it.
@@ -148,7 +149,7 @@ class TimeSeriesService:
         if self._disk is not None:
             disk, self._disk = self._disk, None
             try:
-                await disk.write(tuple(self._minutes.all()), self._marks)
+                await disk.write(self._minutes.all(), self._marks)
             except OSError as error:
                 log.warning("history written=no why=%s", error)
             await disk.close()
@@ -159,10 +160,10 @@ class TimeSeriesService:
         Raises:
             OSError: There is no history, or the query is too large.
         """
-        disk, names = self._disk, query.names
+        disk = self._disk
         if disk is None or not self.is_open.is_set():
             raise OSError("metrics history is not available")
-        recent = tuple(item for item in self._minutes.all() if item.series.service in names)
+        recent = self._minutes.all()
         if await disk.fit(query, recent) != query:
             raise OSError("the query has too many series")
         return await disk.read(query, recent)
@@ -181,20 +182,20 @@ class TimeSeriesService:
         if len(data) > REPORT_LIMIT_BYTES:
             # Decoding would take too long, and the agent would resend the report after an error.
             log.warning("history report=dropped bytes=%d", len(data))
-            return codec.encode(HistoryReportResponse())
+            return codec.encode(HistoryReportResponse(accepts_packed=True))
         report, caller = codec.decode(HistoryReport, data), current_caller.get()
         if caller is None:
             raise CallError(Code.PERMISSION_DENIED, "a cluster certificate is required")
         if self._disk is not None:
             node, now_s = caller.identity.name, self._now_s()
             batches = self._minutes.ingest(node, _normalize_batches(report, now_s))
-            self._backlog.add(node, HistoryReport(now_s=now_s, batches=batches), self._env.now())
+            self._backlog.add(node, batches, self._env.now())
             self._record_failures(node, batches)
-        return codec.encode(HistoryReportResponse())
+        return codec.encode(HistoryReportResponse(accepts_packed=True))
 
-    def _record_failures(self, node_id: str, batches: tuple[SampleBatch, ...]) -> None:
-        view, samples = self._store.tables, (item for batch in batches for item in batch.samples)
-        names = {sample.service for sample in samples if sample.subject is Subject.FAILURE}
+    def _record_failures(self, node_id: str, batches: tuple[PackedBatch, ...]) -> None:
+        view = self._store.tables
+        names = {name for batch in batches for name in list_services(batch, Subject.FAILURE)}
         if names and _runs_router(view, node_id):
             self._failing |= {name for name in names if view.named(Service, name) is not None}
 
@@ -225,8 +226,8 @@ class TimeSeriesService:
         request = codec.encode(self._backlog.request())
         data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
         response = codec.decode(FollowHistoryResponse, data)
-        for node, report in self._backlog.merge(response, self._env.now()):
-            self._minutes.ingest(node, report.batches)
+        for report in self._backlog.merge(response, self._env.now()):
+            self._minutes.ingest(report.node, report.batches)
         return response.has_more
 
     def _on_commit(self, changes: list[Change]) -> None:
@@ -270,18 +271,16 @@ def _runs_router(view: View, node_id: str) -> bool:
     return any(service is not None and is_router(service.spec) for service in services)
 
 
-def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[SampleBatch, ...]:
+def _normalize_batches(report: HistoryReport, now_s: int) -> tuple[PackedBatch, ...]:
     """Shift a node's sample batches to this manager's clock, dropping out-of-range data."""
     skew_s = report.now_s - now_s
     shift = round(skew_s / STEP_S) * STEP_S if abs(skew_s) > SKEW_S else 0
-    batches = []
-    for batch in report.batches[-HOUR_S // STEP_S :]:
-        samples = tuple(
-            sample
-            for sample in batch.samples
-            if len(sample.service) + len(sample.name) <= NAME_LIMIT
-        )
+    batches, remaining = [], REPORT_SAMPLES_LIMIT
+    for batch in report.packed_batches or map(pack_batch, report.batches):
+        remaining -= count_samples(batch)
+        if remaining < 0:
+            break
         at_s = batch.at_s - shift
         if now_s - HOUR_S < at_s <= now_s + MINUTE_S:
-            batches.append(SampleBatch(at_s=at_s // STEP_S * STEP_S, samples=samples))
+            batches.append(replace(batch, at_s=at_s // STEP_S * STEP_S))
     return tuple(batches)

@@ -71,20 +71,35 @@ class SampleBatch(Struct, frozen=True, kw_only=True):
     samples: tuple[Sample, ...] = ()
 
 
+class PackedBatch(Struct, frozen=True, kw_only=True):
+    """A `SampleBatch` in the form in which managers store it."""
+
+    at_s: int
+    series: str = ""
+    """The subject, service and name of each sample. Each of them ends with a NUL character."""
+    values: bytes = b""
+    """The values of all samples, as little-endian 32-bit floats."""
+
+
 class HistoryReport(Struct, frozen=True, kw_only=True):
     """The sample batches that a node has collected since its last report."""
 
     now_s: int
     """The node's wall time, which managers use to correct for clock skew."""
     batches: tuple[SampleBatch, ...] = ()
+    """Used instead of `packed_batches` if the node or the manager runs 0.4.0."""
+    packed_batches: tuple[PackedBatch, ...] = ()
 
 
 class HistoryReportResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges a `HistoryReport`."""
 
+    accepts_packed: bool = False
+    """False if the manager runs 0.4.0, which ignores `packed_batches`."""
+
 
 class PackedReport(Struct, frozen=True, kw_only=True):
-    """A compressed `HistoryReport`, with times adjusted to a manager's clock."""
+    """The accepted samples of a `HistoryReport`, with times adjusted to a manager's clock."""
 
     source: str
     """Identifies the manager process that received the report."""
@@ -93,7 +108,8 @@ class PackedReport(Struct, frozen=True, kw_only=True):
     node: str
     """ID of the reporting node."""
     data: bytes
-    """The report as zlib-compressed msgpack."""
+    """The report as zlib-compressed msgpack. Replaces `batches` if either manager runs 0.4.0."""
+    batches: tuple[PackedBatch, ...] = ()
 
 
 class HistoryPosition(Struct, frozen=True, kw_only=True):
@@ -111,6 +127,8 @@ class FollowHistoryRequest(Struct, frozen=True, kw_only=True):
     """
 
     positions: tuple[HistoryPosition, ...] = ()
+    accepts_packed: bool = False
+    """False if the caller runs 0.4.0, which needs the `data` of each report."""
 
 
 class FollowHistoryResponse(Struct, frozen=True, kw_only=True):

@@ -16,7 +16,7 @@ from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import MEASURES, STEP_S, Annotation, HistoryScope, Sample, Subject
 from skep.domain.rows.nodes import NodeDescription
 from skep.manager.cluster.timeseries.adapters.database import Database
-from skep.manager.cluster.timeseries.core.minutes import Minute
+from skep.manager.cluster.timeseries.core.minutes import Block
 from skep.manager.cluster.timeseries.core.retention import RangeQuery, Table
 from skep.manager.cluster.timeseries.queries import LAG_S
 from skep.manager.cluster.timeseries.service import PERIOD_S
@@ -43,16 +43,16 @@ class MemoryDisk:
 
     async def open(self) -> None: ...
 
-    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
+    async def write(self, minutes: Sequence[Block], marks: Sequence[Annotation]) -> None:
         self.database.write(minutes, marks)
 
     async def downsample(self, now_s: int) -> None:
         self.database.downsample(now_s)
 
-    async def fit(self, query: RangeQuery, recent: Sequence[Minute]) -> RangeQuery | None:
+    async def fit(self, query: RangeQuery, recent: Sequence[Block]) -> RangeQuery | None:
         return self.database.fit(query, recent)
 
-    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
+    async def read(self, query: RangeQuery, recent: Sequence[Block]) -> Table:
         return self.database.read(query, recent)
 
     async def marks(self, since_s: int, names: Sequence[str]) -> tuple[Annotation, ...]:

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from skep.domain.messages.history import Annotation
 from skep.manager.cluster.timeseries.adapters.database import Database
-from skep.manager.cluster.timeseries.core.minutes import Minute
+from skep.manager.cluster.timeseries.core.minutes import Block
 from skep.manager.cluster.timeseries.core.retention import RangeQuery, Table
 
 T = TypeVar("T")
@@ -28,16 +28,16 @@ class ThreadedDatabase:
     async def open(self) -> None:
         self._database = await self._run_in_thread(lambda: Database(self._path))
 
-    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
+    async def write(self, minutes: Sequence[Block], marks: Sequence[Annotation]) -> None:
         await self._run_in_thread(lambda: self._opened.write(minutes, marks))
 
     async def downsample(self, now_s: int) -> None:
         await self._run_in_thread(lambda: self._opened.downsample(now_s))
 
-    async def fit(self, query: RangeQuery, recent: Sequence[Minute]) -> RangeQuery | None:
+    async def fit(self, query: RangeQuery, recent: Sequence[Block]) -> RangeQuery | None:
         return await self._run_in_thread(lambda: self._opened.fit(query, recent))
 
-    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
+    async def read(self, query: RangeQuery, recent: Sequence[Block]) -> Table:
         return await self._run_in_thread(lambda: self._opened.read(query, recent))
 
     async def marks(self, since_s: int, names: Sequence[str]) -> tuple[Annotation, ...]:

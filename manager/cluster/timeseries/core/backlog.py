@@ -11,23 +11,25 @@ import zlib
 from collections import deque
 from collections.abc import Iterator
 
-from skep.domain.base import decoder, encode
+from skep.domain.base import decoder, encode, replace
 from skep.domain.messages.history import (
     FollowHistoryRequest,
     FollowHistoryResponse,
     HistoryPosition,
     HistoryReport,
+    PackedBatch,
     PackedReport,
 )
+from skep.domain.samples import count_samples, pack_batch, unpack_batch
 
 # A manager that is offline for longer has a gap in its data.
 RETENTION_S = 600.0
 # At about 50 bytes per sample, this holds ten minutes of 2,500 tasks, or 15 s of 100,000.
 MAX_BYTES = 16 * 1024 * 1024
-# A few thousand samples. A manager is blocked while it applies a response.
-RESPONSE_BYTES = 128 * 1024
-# Repetitive reports compress so well that their compressed size understates that cost.
-COMPRESSION_LIMIT = 4
+# At most 8,000 samples. A manager is blocked while it applies a response.
+RESPONSE_BYTES = 400 * 1024
+# Samples with short names and empty batches count as this size, because they take as long to apply.
+MIN_SAMPLE_BYTES = 50
 # Each new leader creates a source. This limit is far above the number of sources that can have
 # retained reports.
 SOURCES_LIMIT = 100
@@ -49,17 +51,20 @@ class Backlog:
         self._added: deque[tuple[float, str]] = deque()
         self.size_bytes = 0
 
-    def add(self, node: str, report: HistoryReport, now: float) -> None:
+    def add(self, node: str, batches: tuple[PackedBatch, ...], now: float) -> None:
         """Add a report received directly from its node."""
         number = self._positions.get(self._source, 0) + 1
-        data = zlib.compress(encode(report), 1)
-        self._append(PackedReport(source=self._source, number=number, node=node, data=data), now)
+        report = PackedReport(
+            source=self._source, number=number, node=node, data=b"", batches=batches
+        )
+        self._append(report, now)
 
     def request(self) -> FollowHistoryRequest:
         """Return a request for the reports that this manager is missing."""
         positions = self._positions.items()
         return FollowHistoryRequest(
-            positions=tuple(HistoryPosition(source=source, number=n) for source, n in positions)
+            positions=tuple(HistoryPosition(source=source, number=n) for source, n in positions),
+            accepts_packed=True,
         )
 
     def respond(self, request: FollowHistoryRequest) -> FollowHistoryResponse:
@@ -70,18 +75,17 @@ class Backlog:
         ):
             if size_bytes >= RESPONSE_BYTES:
                 return FollowHistoryResponse(reports=tuple(reports), has_more=True)
-            reports.append(report)
-            unpacked_bytes = len(zlib.decompress(report.data))
-            size_bytes += max(len(report.data), unpacked_bytes // COMPRESSION_LIMIT)
+            reports.append(report if request.accepts_packed else _to_old_format(report))
+            size_bytes += _measure(report)
         return FollowHistoryResponse(reports=tuple(reports))
 
-    def merge(self, response: FollowHistoryResponse, now: float) -> list[tuple[str, HistoryReport]]:
-        """Add another manager's reports, and return the new ones with their nodes."""
+    def merge(self, response: FollowHistoryResponse, now: float) -> list[PackedReport]:
+        """Add another manager's reports, and return the new ones."""
         new = []
         for packed in response.reports:
             if packed.number > self._positions.get(packed.source, 0):
-                self._append(packed, now)
-                new.append((packed.node, _decode(zlib.decompress(packed.data))))
+                new.append(_from_old_format(packed) if packed.data else packed)
+                self._append(new[-1], now)
         return new
 
     def _after(self, positions: dict[str, int]) -> Iterator[PackedReport]:
@@ -103,11 +107,30 @@ class Backlog:
             ]
         self._reports.setdefault(report.source, deque()).append(report)
         self._added.append((now, report.source))
-        self.size_bytes += len(report.data)
+        self.size_bytes += _measure(report)
         while self._added and (
             self.size_bytes > MAX_BYTES or self._added[0][0] < now - RETENTION_S
         ):
             _, source = self._added.popleft()
-            self.size_bytes -= len(self._reports[source].popleft().data)
+            self.size_bytes -= _measure(self._reports[source].popleft())
             if not self._reports[source]:
                 del self._reports[source]
+
+
+def _measure(report: PackedReport) -> int:
+    """Return the size of a report for the limits, in bytes."""
+    return MIN_SAMPLE_BYTES + sum(
+        max(len(batch.series) + len(batch.values), (1 + count_samples(batch)) * MIN_SAMPLE_BYTES)
+        for batch in report.batches
+    )
+
+
+def _to_old_format(report: PackedReport) -> PackedReport:
+    """Convert a report for a 0.4.0 manager, which does not use its `now_s`."""
+    unpacked = HistoryReport(now_s=0, batches=tuple(map(unpack_batch, report.batches)))
+    return replace(report, batches=(), data=zlib.compress(encode(unpacked), 1))
+
+
+def _from_old_format(report: PackedReport) -> PackedReport:
+    batches = _decode(zlib.decompress(report.data)).batches
+    return replace(report, batches=tuple(map(pack_batch, batches)), data=b"")

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from skep.domain.messages.history import Annotation, HistoryScope, Subject
-from skep.manager.cluster.timeseries.core.minutes import Minute, SeriesKey
+from skep.manager.cluster.timeseries.core.minutes import Block, SeriesKey
 
 HOUR_S = 3600
 QUARTER_S = 900
@@ -65,16 +65,16 @@ class TimeSeriesStorage(Protocol):
     async def open(self) -> None:
         """Open the storage, creating it if necessary."""
 
-    async def write(self, minutes: Sequence[Minute], marks: Sequence[Annotation]) -> None:
+    async def write(self, minutes: Sequence[Block], marks: Sequence[Annotation]) -> None:
         """Write per-minute samples and annotations."""
 
     async def downsample(self, now_s: int) -> None:
         """Write the last hour's 15-minute averages and delete expired data."""
 
-    async def fit(self, query: RangeQuery, recent: Sequence[Minute]) -> RangeQuery | None:
+    async def fit(self, query: RangeQuery, recent: Sequence[Block]) -> RangeQuery | None:
         """Return the query with the shortest step that is within the limits, if there is one."""
 
-    async def read(self, query: RangeQuery, recent: Sequence[Minute]) -> Table:
+    async def read(self, query: RangeQuery, recent: Sequence[Block]) -> Table:
         """Run a range query, including the `recent` minutes that are not written yet."""
 
     async def marks(self, since_s: int, names: Sequence[str]) -> tuple[Annotation, ...]:

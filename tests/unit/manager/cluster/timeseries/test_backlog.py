@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.messages.history import HistoryReport
+from skep.domain.messages.history import PackedBatch
 from skep.manager.cluster.timeseries.core import backlog
 from skep.manager.cluster.timeseries.core.backlog import RETENTION_S, SOURCES_LIMIT, Backlog
 
 
-def report(at_s: int) -> HistoryReport:
-    return HistoryReport(now_s=at_s)
+def report(at_s: int) -> tuple[PackedBatch, ...]:
+    return (PackedBatch(at_s=at_s),)
 
 
 def replicate(source: Backlog, target: Backlog) -> list[int]:
     """Replicate once from `source` to `target`, and return the times of the new reports."""
     new = target.merge(source.respond(target.request()), now=0.0)
-    return [entry.now_s for _, entry in new]
+    return [entry.batches[0].at_s for entry in new]
 
 
 def test_report_is_replicated_once_across_leader_changes() -> None:

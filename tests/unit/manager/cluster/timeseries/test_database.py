@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from array import array
+import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -19,12 +19,13 @@ from skep.domain.messages.history import (
     SampleBatch,
     Subject,
 )
+from skep.domain.samples import pack_batch
 from skep.manager.cluster.timeseries.adapters import database as module
 from skep.manager.cluster.timeseries.adapters.database import Database
 from skep.manager.cluster.timeseries.core.minutes import (
     LATE_S,
     MINUTE_S,
-    Minute,
+    Block,
     MinuteBuffer,
     SeriesKey,
 )
@@ -47,11 +48,12 @@ def task_sample(service: str, slot: str, cpu: float) -> Sample:
 
 def minutes(
     *samples: Sample, node: str = "n1", first_at_s: int = START_S, last_s: int = START_S + MINUTE_S
-) -> list[Minute]:
+) -> list[Block]:
     """Return minutes with the same samples every 5 s, from `first_at_s` up to `last_s`."""
     buffer = MinuteBuffer()
     buffer.ingest(
-        node, (SampleBatch(at_s=at, samples=samples) for at in range(first_at_s, last_s, 5))
+        node,
+        (pack_batch(SampleBatch(at_s=at, samples=samples)) for at in range(first_at_s, last_s, 5)),
     )
     return list(buffer.all())
 
@@ -170,21 +172,50 @@ def test_corrupt_file_is_quarantined(tmp_path: Path) -> None:
 
 def test_minute_completes_after_grace_period_for_late_reports() -> None:
     buffer = MinuteBuffer()
-    buffer.ingest("n1", [SampleBatch(at_s=START_S, samples=(task_sample("web", "1", 1.0),))])
+    buffer.ingest(
+        "n1", [pack_batch(SampleBatch(at_s=START_S, samples=(task_sample("web", "1", 1.0),)))]
+    )
     assert buffer.pop_complete(START_S + MINUTE_S + LATE_S - 1) == []
     [minute] = buffer.pop_complete(START_S + MINUTE_S + LATE_S)
-    assert minute.series == SeriesKey(Subject.TASK, "n1", "web", "1")
+    assert list(minute.layout.spans) == [SeriesKey(Subject.TASK, "n1", "web", "1")]
     assert buffer.pop_complete(START_S + HOUR_S) == []
 
 
 def test_samples_with_a_different_layout_are_ignored() -> None:
     buffer = MinuteBuffer()
     mismatched = Sample(subject=Subject.TASK, service="web", name="1", values=(1.0, 2.0))
-    buffer.ingest("n1", [SampleBatch(at_s=START_S, samples=(mismatched,))])
+    buffer.ingest("n1", [pack_batch(SampleBatch(at_s=START_S, samples=(mismatched,)))])
     assert not list(buffer.all())
 
 
 def test_averages_treat_missing_samples_as_zero() -> None:
     half = minutes(task_sample("web", "1", 1.0), last_s=START_S + 30)[0]
-    assert half.averages()[CPU] == pytest.approx(0.5)
-    assert isinstance(half.points, array)
+    assert half.list_averages()[CPU] == pytest.approx(0.5)
+
+
+def test_late_minute_is_added_to_a_quarter_that_was_already_downsampled(history: Database) -> None:
+    for node, now_s in (("n1", START_S + QUARTER_S), ("n2", START_S + 2 * QUARTER_S)):
+        history.write(minutes(task_sample("web", "1", 15.0), node=node))
+        history.downsample(now_s)
+    quarter = range_query(HistoryScope.SERVICES, step_s=QUARTER_S)
+    assert history.read(quarter)["web"][CPU] == pytest.approx([2.0])
+
+
+def test_series_without_a_complete_quarter_survives_downsampling(history: Database) -> None:
+    history.write(minutes(task_sample("web", "1", 1.0)))
+    history.downsample(START_S + 2 * MINUTE_S)
+    assert history.read(range_query(HistoryScope.TASKS))["web.1"][CPU] == pytest.approx([1.0])
+
+
+def test_last_hour_in_the_tables_of_0_4_0_is_kept(tmp_path: Path) -> None:
+    with closing(Database(tmp_path / "db")) as database:
+        database.write(minutes(task_sample("web", "1", 1.0)))
+    with closing(sqlite3.connect(tmp_path / "db")) as old:
+        for table in ("points", "minutes"):
+            old.execute(f"CREATE TABLE {table} AS SELECT * FROM recent_{table}")
+            old.execute(f"DROP TABLE recent_{table}")
+    for _ in range(2):
+        with closing(Database(tmp_path / "db")) as database:
+            for step_s in (5, MINUTE_S):
+                result = database.read(range_query(HistoryScope.SERVICES, step_s=step_s))
+                assert result["web"][CPU] == pytest.approx([1.0])

@@ -30,6 +30,7 @@ from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
+from skep.domain.samples import pack_batch
 from skep.domain.spec.service import StackSpec
 from skep.domain.tasktext import Text
 from skep.errors import CallError, Code, Rejected
@@ -74,7 +75,8 @@ class Manager:
         identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
         current_caller.set(Caller(identity=identity, serial="1", expires_at_ns=1 << 62))
         batch = SampleBatch(at_s=at_s, samples=tuple(samples))
-        await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, batches=(batch,))))
+        report = HistoryReport(now_s=now_s, packed_batches=(pack_batch(batch),))
+        await self.calls[REPORT](codec.encode(report))
 
     async def query(self, scope: HistoryScope, *names: str, **fields: Any) -> GetHistoryResponse:
         fields = {"since_s": 60, "step_s": 5} | fields
