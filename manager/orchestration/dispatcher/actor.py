@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from skep.api import codec
-from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, SessionId
+from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, SessionId, TaskId
 from skep.domain.identity import current_caller
 from skep.domain.messages.livemetrics import (
     MetricsRequest,
@@ -147,6 +147,7 @@ class Dispatcher(Actor[Tick]):
         self._duplicates, self._admission = NetproxyDuplicates(), Admission(env, store, term)
         self.census = Census(env, store, term, is_first_leader=is_first_leader)
         self._sessions: dict[NodeId, Session] = {}
+        self._awaiting_drains: dict[NodeId, None] = {}
         is_connected = self._sessions.__contains__
         self._deletions = VolumeDeletions(store, term, is_connected, self._send_directive)
         self._send_semaphore = asyncio.Semaphore(SESSIONS_PER_ITERATION)
@@ -234,9 +235,16 @@ class Dispatcher(Actor[Tick]):
 
     def _drain(self) -> None:
         """Wake sessions with draining tasks, so that they can report completed drains."""
-        for session in self._sessions.values():
-            if session.is_draining:
+        waiting, self._awaiting_drains = self._awaiting_drains, {}
+        for node_id in waiting:
+            if (session := self._sessions.get(node_id)) is not None:
                 session.changed()
+
+    def _list_drained(self, node_id: NodeId, known: set[TaskId]) -> tuple[TaskId, ...]:
+        drained = self._draining.drained(node_id, known)
+        if drained.is_waiting:
+            self._awaiting_drains[node_id] = None
+        return drained.ready
 
     def managers_changed(self, managers: tuple[ManagerRow, ...]) -> None:
         """Set the current managers.
@@ -350,7 +358,7 @@ class Dispatcher(Actor[Tick]):
                 Dependencies(self._store.tables, self.copies.find),
                 has_new_policies=has_new_policies,
             ),
-            drained=lambda task_ids: self._draining.drained(node_id, task_ids),
+            drained=partial(self._list_drained, node_id),
             copies_reported=partial(self._copies_reported, node_id, session_id),
             outages_reported=lambda report: self._store.update(
                 partial(record_outages, node_id=node_id, reported=report.outages), term=self._term

@@ -43,7 +43,6 @@ from skep.errors import CallError, Code, Retryable
 from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
 from skep.manager.orchestration.dispatcher.core.log_owners import LogOwners
 from skep.manager.orchestration.dispatcher.core.statuses import TEXT_LIMIT
-from skep.manager.orchestration.dispatcher.draining import DrainedTasks
 from skep.runtime.actor import Reply
 from skep.runtime.env import Env, Stream
 
@@ -69,7 +68,7 @@ class SessionHooks:
     """Commits the result of deleting a removed volume's files."""
     pending_assignments: Callable[[SentAssignments, bool], list[AssignmentSet]]
     """Returns the assignments to send. See `SentAssignments.update`."""
-    drained: Callable[[set[TaskId]], DrainedTasks]
+    drained: Callable[[set[TaskId]], tuple[TaskId, ...]]
     """Returns the drained tasks, excluding the tasks passed as an argument."""
     copies_reported: Callable[[CopyReport], None] = lambda report: None
     """Takes the worker's report of the copies on its disk."""
@@ -89,7 +88,6 @@ class SessionHooks:
 class Session:
     """A registered worker's stream, which lasts until it fails or a new session replaces it.
 
-    `is_draining` is true while any task that should stop is still receiving new connections.
     `is_ahead` is true if the node is ahead of the leader. It then gets no orders, and what it
     reports about tasks and volumes is ignored.
     """
@@ -103,7 +101,6 @@ class Session:
     is_ahead: bool = False
     sent: SentAssignments = field(default_factory=SentAssignments)
     log_owners: LogOwners = field(default_factory=LogOwners)
-    is_draining: bool = False
     _messages: deque[LeaderMessage] = field(default_factory=deque)
     _wake: asyncio.Event = field(default_factory=asyncio.Event)
     _is_changed: bool = False
@@ -220,14 +217,13 @@ class Session:
                 assignments[-1] = replace(assignments[-1], position=self.hooks.position())
             self._drained &= self.sent.tasks.keys()
             drained = self.hooks.drained(self._drained)
-            self.is_draining = drained.is_waiting
             # Hold the semaphore until the next event loop iteration.
             await self.env.clock.sleep(0)
         for frame in assignments:
             await self._send(LeaderMessage(assignments=frame))
-        if drained.ready:
-            await self._send(LeaderMessage(drained=Drained(task_ids=drained.ready)))
-            self._drained |= set(drained.ready)
+        if drained:
+            await self._send(LeaderMessage(drained=Drained(task_ids=drained)))
+            self._drained |= set(drained)
 
     async def _read(self) -> None:
         while self._end is None and (frame := await self.stream.receive()) is not None:

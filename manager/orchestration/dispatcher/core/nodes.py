@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -221,7 +221,7 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
 
 
 def nodes_with_new_directive(
-    changes: Sequence[Change], nodes: Iterable[NodeId]
+    changes: Sequence[Change], nodes: Collection[NodeId]
 ) -> tuple[NodeId, ...]:
     """Return the subset of `nodes` that need a new directive after these changes."""
     if any(isinstance(change.row, Authority | StoragePool) for change in changes):
@@ -241,8 +241,7 @@ def nodes_with_new_directive(
             changed.update(dict.fromkeys(sorted(copy[0] for copy in before ^ after)))
         elif protectors := _protectors_of(change.row):
             changed.update(dict.fromkeys(sorted(protectors - _protectors_of(change.old))))
-    present = set(nodes)
-    return tuple(node_id for node_id in changed if node_id in present)
+    return tuple(node_id for node_id in changed if node_id in nodes)
 
 
 def nodes_fetching_with(view: View, credentials_name: str) -> list[NodeId]:

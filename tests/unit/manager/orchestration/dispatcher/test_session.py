@@ -26,7 +26,6 @@ from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.manager.orchestration.dispatcher.core.assignments import SentAssignments
-from skep.manager.orchestration.dispatcher.draining import DrainedTasks
 from skep.manager.orchestration.dispatcher.session import MESSAGES_LIMIT, Session, SessionHooks
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
@@ -57,7 +56,7 @@ class Setup:
             store=self._store,
             volume_deleted=self._volume_deleted,
             pending_assignments=self._pending_assignments,
-            drained=lambda known: DrainedTasks(tuple(sorted(self.drained - known))),
+            drained=lambda known: tuple(sorted(self.drained - known)),
         )
         self.session = Session(
             self.env, NodeId("n1"), SessionId("s"), self.stream, hooks, active_at=self.env.now()
