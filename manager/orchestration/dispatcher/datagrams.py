@@ -42,8 +42,11 @@ class HeartbeatServer:
             return
         session_id = self._session_of(heartbeat.node_id)
         if heartbeat.sender is Sender.SEEKER:
-            if session_id is None:  # Otherwise this is a delayed datagram.
+            if session_id is None:
                 self._handle_seeker(heartbeat, respond)
+            else:
+                # A busy leader may open a session just after its worker has stopped waiting for it.
+                self._liveness.seeking(self._env.now(), heartbeat.node_id)
         elif session_id == heartbeat.session_id:
             self._active(heartbeat.node_id)
             respond(self.heartbeats.build_response(heartbeat))

@@ -493,6 +493,21 @@ def test_replayed_heartbeats_do_not_keep_dead_node_alive() -> None:
     with_setup(body)
 
 
+def test_worker_that_missed_its_registration_is_not_marked_down() -> None:
+    """A busy leader may notice the worker's abandoned stream only much later."""
+
+    async def body(setup: Setup) -> None:
+        setup.enable_datagrams()
+        setup.open(hello("w1"))
+        for number in range(2 * int(GRACE_S)):
+            await asyncio.sleep(1.0)
+            heartbeat = seeker_heartbeat(SessionId("old"), number)
+            setup.dispatcher.receive_datagram(heartbeat, lambda _: None)
+        assert setup.node("w1").state is NodeState.READY
+
+    with_setup(body)
+
+
 def test_waiting_worker_is_invited_without_another_heartbeat() -> None:
     async def body(setup: Setup) -> None:
         invitations = setup.enable_datagrams()._invitations
