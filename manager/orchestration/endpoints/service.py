@@ -13,6 +13,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -69,10 +70,10 @@ LEADERLESS_LIMIT_S = 5.0
 # The first change after an idle period is sent immediately, and further changes within this
 # interval are batched. During a deployment, a cluster changes hundreds of times per second.
 COALESCE_S = 0.01
-# The interval is longer while many netproxies are behind, which limits a manager to this many
-# updates per second. An update and its acknowledgment take about 0.3 ms.
-UPDATES_PER_S = 1000
-LONGEST_COALESCE_S = 1.0
+# Only this many streams get an update in each such interval, and in each event loop iteration. The
+# others batch their changes, until their next keepalive at the latest. An update and its
+# acknowledgment take 0.3 ms, so a busy manager would otherwise starve Raft and the sessions.
+UPDATES_AT_ONCE = 8
 # A netproxy normally responds to a ping within milliseconds, but a busy machine may take longer.
 PING_S = 4.0
 # A node normally has one stream. Streams of its previous netproxies or of duplicates may linger for
@@ -174,6 +175,7 @@ class EndpointServer:
         self._subscribers: dict[NodeId, dict[str, _Subscriber]] = {}
         self._behind: dict[SubscriberKey, _Subscriber] = {}
         self._list_version = 1
+        self._turns = asyncio.Semaphore(UPDATES_AT_ONCE)
         self._streams_by_node: Counter[NodeId] = Counter()
         self._pending_diagnoses: dict[tuple[SubscriberKey, str], asyncio.Future[Diagnosis]] = {}
         self._managers: tuple[tuple[str, str], ...] = ()
@@ -438,18 +440,26 @@ class EndpointServer:
             self._reject_duplicate(*subscriber.key, subscriber.address, subscriber.boot_id)
             self._reverts.check_not_ahead(self._store.tables, subscriber.node_id)
             subscriber.wake.clear()
-            pause_s = min(max(len(self._behind) / UPDATES_PER_S, COALESCE_S), LONGEST_COALESCE_S)
             # The frames are a consistent snapshot, because they are computed without awaiting.
             for frame in (*self._build_update(subscriber), *self._build_notices(subscriber)):
                 await subscriber.stream.send(frame)
-            sent_at = self._env.now()
-            keepalive = self._env.clock.call_at(sent_at + KEEPALIVE_S, subscriber.wake.set)
-            try:
-                await subscriber.wake.wait()
-            finally:
-                keepalive.cancel()
-            if (remaining_s := sent_at + pause_s - self._env.now()) > 0:
-                await self._env.clock.sleep(remaining_s)
+            await self._wait_until_due(subscriber)
+
+    async def _wait_until_due(self, subscriber: _Subscriber) -> None:
+        """Wait until a stream that has just been written to needs its next frame."""
+        clock, sent_at = self._env.clock, self._env.now()
+        keepalive = clock.call_at(sent_at + KEEPALIVE_S, subscriber.wake.set)
+        try:
+            await subscriber.wake.wait()
+        finally:
+            keepalive.cancel()
+        if (remaining_s := sent_at + COALESCE_S - clock.now()) > 0:
+            await clock.sleep(remaining_s)
+        if subscriber.has_news:
+            with suppress(TimeoutError):
+                await clock.within(sent_at + KEEPALIVE_S - clock.now(), self._turns.acquire())
+                # The turn does not last until the frames are sent, because a stream may be stuck.
+                clock.call_at(clock.now() + COALESCE_S, self._turns.release)
 
     def _build_update(self, subscriber: _Subscriber) -> list[bytes]:
         """Return the frames that advance a subscriber to the current version."""

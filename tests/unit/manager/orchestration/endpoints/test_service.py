@@ -37,7 +37,7 @@ from skep.manager.orchestration.endpoints.service import (
     COALESCE_S,
     KEEPALIVE_S,
     NODE_STREAMS_LIMIT,
-    UPDATES_PER_S,
+    UPDATES_AT_ONCE,
     EndpointServer,
 )
 from skep.runtime.env import Env
@@ -122,19 +122,27 @@ def test_only_the_audience_is_woken_and_reported_as_behind() -> None:
     in_simulation(run)
 
 
-def test_updates_for_a_large_audience_are_paced() -> None:
+def test_updates_for_a_large_audience_take_turns_until_their_keepalives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    interval_s = KEEPALIVE_S / 10
+    monkeypatch.setattr("skep.manager.orchestration.endpoints.service.COALESCE_S", interval_s)
+
     async def run(env: Env) -> None:
         store = FakeStore()
         server = EndpointServer(env, store, CLUSTER)
         server.start()
-        streams = [follow(env, server, f"n{number}") for number in range(200)]
-        await asyncio.sleep(1.0)
-        for _ in range(100):
-            store.commit()
-            await asyncio.sleep(0.01)
-        assert sum(len(versions_sent(stream)) - 2 for stream in streams) <= UPDATES_PER_S
-        await asyncio.sleep(len(streams) / UPDATES_PER_S)
-        assert {versions_sent(stream)[-1] for stream in streams} == {store.version}
+        streams = [follow(env, server, f"n{number}") for number in range(20 * UPDATES_AT_ONCE)]
+
+        def count_current() -> int:
+            return sum(versions_sent(stream)[-1] == store.version for stream in streams)
+
+        await asyncio.sleep(interval_s)
+        store.commit()
+        await asyncio.sleep(2.5 * interval_s)
+        assert count_current() == 3 * UPDATES_AT_ONCE
+        await asyncio.sleep(KEEPALIVE_S - 3 * interval_s)
+        assert count_current() == len(streams)
 
     in_simulation(run)
 
