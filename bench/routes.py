@@ -146,10 +146,7 @@ class FakeManager:
         """Wait until the node and its router have applied a version."""
 
         def is_applied() -> bool:
-            errors = self._applied.errors
-            return self._applied.version >= version and all(
-                error.router_version >= version for error in errors
-            )
+            return self._applied.version >= version and not self._applied.errors
 
         try:
             async with asyncio.timeout(TIMEOUT_S), self._progress:

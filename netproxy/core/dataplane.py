@@ -9,7 +9,7 @@ from typing import Protocol
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest, CheckBusyResponse
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuery, RouterFiles
-from skep.domain.messages.netproxy_errors import NetproxyError
+from skep.domain.messages.netproxy_errors import ErrorScope, NetproxyError
 from skep.domain.rows.datapaths import PathReport, PathSuspects
 from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.addressing import Addressing
@@ -48,6 +48,12 @@ class Departures(Protocol):
 
     def add(self, addresses: Iterable[Attachment]) -> None:
         """Queue addresses that tasks have left."""
+
+
+ROUTER_PAUSED = NetproxyError(
+    message="changes for the router are deferred", scope=ErrorScope.ROUTER
+)
+"""A result of `Network.apply` that only delays the acknowledgment. It is never reported."""
 
 
 class Network(Protocol):

@@ -30,7 +30,7 @@ from skep.domain.messages.netproxy_errors import NetproxyError, all_ports_error
 from skep.domain.messages.sleep import ActivityReport
 from skep.domain.rows.datapaths import PathReport, PathSuspects
 from skep.errors import DUPLICATE, CallError, Code, Rejected, Retryable, StreamBroken
-from skep.netproxy.core.dataplane import Network
+from skep.netproxy.core.dataplane import ROUTER_PAUSED, Network
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.core import endpoints, selector
 from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
@@ -252,8 +252,8 @@ class EndpointWatcher(Actor[Message]):
             match effects.popleft():
                 case endpoints.SendFollow(version):
                     self._send(NetproxyMessage(follow=self._follow_request(version)))
-                case endpoints.SendApplied(version, errors):
-                    applied = NetproxyApplied(version=version, errors=errors)
+                case endpoints.SendApplied(version, errors, plane):
+                    applied = NetproxyApplied(version=version, errors=errors, plane_version=plane)
                     self._send(NetproxyMessage(applied=applied))
                 case endpoints.Apply(snapshot):
                     effects.extend(self._table.step(await self._apply(snapshot)))
@@ -277,7 +277,10 @@ class EndpointWatcher(Actor[Message]):
         except Retryable as error:
             # Any published port might still route to stopped tasks.
             errors, is_applied = (all_ports_error(str(error)),), False
-        return endpoints.PlaneApplied(self.env.now(), snapshot.version, errors, is_applied)
+        reported = tuple(error for error in errors if error is not ROUTER_PAUSED)
+        return endpoints.PlaneApplied(
+            self.env.now(), snapshot.version, reported, is_applied, len(reported) < len(errors)
+        )
 
     def _update_progress(self) -> None:
         progress, table = self._progress, self._table

@@ -16,7 +16,6 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.states import DesiredState
-from skep.domain.spec.routing import routing_of
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.store import Store
 from skep.manager.orchestration.dispatcher.core.netproxies import NetproxyTracker
@@ -73,7 +72,9 @@ class DrainCoordinator:
     def _iter_outdated(self, service_id: ServiceId) -> Iterator[NodeId]:
         """Yield the nodes that may have earlier endpoints of a service."""
         version, nodes = self._feed.changed_at(service_id), self._netproxy_nodes()
-        for node_id, applied in self._netproxies.iter_behind(self._now(), nodes, version):
+        for node_id, (applied, plane) in self._netproxies.iter_behind(self._now(), nodes, version):
+            if plane >= version and not self._feed.is_routed(service_id, applied):
+                continue
             if self._feed.is_in_audience(node_id, service_id, applied):
                 yield node_id
 
@@ -111,16 +112,14 @@ class DrainCoordinator:
 
     def _awaits_routers(self, service_id: ServiceId) -> bool:
         """Return whether a service has routes, and some router may have outdated ones."""
-        tables, now = self._store.tables, self._now()
-        service = tables.get(Service, service_id)
-        if service is None or not routing_of(service.spec).ports:
+        if not self._feed.is_routed(service_id, self._feed.version):
             return False
-        version = self._feed.changed_at(service_id)
+        tables, now = self._store.tables, self._now()
         # A router keeps running with its last routes while its netproxy is down.
         suspects = self._netproxies.list_silent(now, self._netproxy_nodes()).union(
             node_id
             for node_id, errors in self._netproxies.errors_about(now, "").items()
-            if any(e.scope is ErrorScope.ROUTER and e.router_version < version for e in errors)
+            if any(error.scope is ErrorScope.ROUTER for error in errors)
         )
         return any(_runs_router(tables, node_id) for node_id in suspects)
 

@@ -97,6 +97,7 @@ class _Subscriber:
         sent: The version of the last frame.
         awaited: The version of the last frame that needs an acknowledgment.
         applied: The version up to which the netproxy has applied everything that concerns it.
+        plane_version: See `NetproxyApplied.plane_version`.
         has_news: Whether it is in the audience of a change after `sent`.
     """
 
@@ -106,6 +107,7 @@ class _Subscriber:
     sent: int
     awaited: int
     applied: int
+    plane_version: int = 0
     has_news: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     errors: tuple[NetproxyError, ...] = ()
@@ -218,8 +220,8 @@ class EndpointServer:
     def progress(self) -> EndpointProgress:
         """Return how current the netproxies connected to this manager are."""
         behind = (
-            AppliedVersion(node_id=subscriber.node_id, version=subscriber.applied)
-            for subscriber in self._behind.values()
+            AppliedVersion(node_id=s.node_id, version=s.applied, plane_version=s.plane_version)
+            for s in self._behind.values()
         )
         return EndpointProgress(
             version=self.feed.version, behind=tuple(behind), list_version=self._list_version
@@ -546,9 +548,10 @@ class EndpointServer:
                     "netproxy=%s errors=%s count=%d", subscriber.node_id, first, len(errors)
                 )
             self._report_list()
-        previous, subscriber.applied = subscriber.applied, applied.version
-        self._update_behind(subscriber)
-        if subscriber.applied != previous and subscriber.key in self._behind:
+        versions = applied.version, applied.plane_version
+        if versions != (subscriber.applied, subscriber.plane_version):
+            subscriber.applied, subscriber.plane_version = versions
+            self._update_behind(subscriber)
             self.on_progress()
 
     def _record_paths(self, subscriber: _Subscriber, report: PathReport) -> None:

@@ -66,13 +66,14 @@ class PlaneApplied:
     """The result of an `Apply` effect.
 
     If `is_applied` is false, new connections may still reach tasks that are not in this version, so
-    it must not be acknowledged.
+    it must not be acknowledged. With `is_router_paused`, that is true only of the ingress router.
     """
 
     now: float
     version: int
     errors: tuple[NetproxyError, ...] = ()
     is_applied: bool = True
+    is_router_paused: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,10 +93,11 @@ class SendFollow:
 
 @dataclass(frozen=True, slots=True)
 class SendApplied:
-    """Acknowledge a version."""
+    """Acknowledge a version. See `NetproxyApplied`."""
 
     version: int
     errors: tuple[NetproxyError, ...] = ()
+    plane_version: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,13 +147,14 @@ class EndpointTable:
         self._applying: int | None = None
         self._is_dirty = False  # `held` differs from what the data plane was last given
         self._has_started = False  # at least one apply has been issued
-        self._is_behind = False  # the last apply failed
+        self._is_behind = False  # the last apply failed, or left out the router
+        self._plane_version = self._requested_version = 0
         self._failures = 0
         self._partial: list[EndpointUpdate] = []
         self._partial_bytes = 0
         self._is_connected = False
         self.needs_full_sync = False
-        self._acknowledged: tuple[int, tuple[NetproxyError, ...]] | None = None
+        self._acknowledged: SendApplied | None = None
         self._behind_since: float | None = None
 
     def step(self, event: Event) -> list[Effect]:
@@ -183,7 +186,7 @@ class EndpointTable:
         # Incremental updates start from the applied version but are merged into `held`.
         can_continue = self.applied_version == self.held.version and not self.needs_full_sync
         version = self.applied_version if can_continue else 0
-        self._acknowledged = (version, ())
+        self._acknowledged, self._requested_version = SendApplied(version), version
         effects: list[Effect] = [SendFollow(version)]
         if version and self.errors:
             effects += self._acknowledge()
@@ -227,7 +230,9 @@ class EndpointTable:
                     f"manager is at version {version}, behind local version {self.held.version}"
                 )
                 return self._reconnect(reason, full_sync=False)
-            self.applied_version = 0
+            self.applied_version = self._plane_version = 0
+        if version == self._requested_version:
+            self._acknowledged = None  # The manager has distrusted the version in the request.
         self._behind_since = None
         self.needs_full_sync = False
         # Unchanged entries keep their objects; see `deltamap.changed`.
@@ -300,10 +305,13 @@ class EndpointTable:
     def _on_applied(self, event: PlaneApplied) -> list[Effect]:
         assert self._applying == event.version, (self._applying, event.version)
         self._applying = None
-        self._is_behind = not event.is_applied
-        if event.is_applied:
-            # Also acknowledge any empty updates that arrived in the meantime.
-            self.applied_version = event.version if self._is_dirty else self.held.version
+        self._is_behind = event.is_router_paused or not event.is_applied
+        # Also acknowledge any empty updates that arrived in the meantime.
+        version = event.version if self._is_dirty else self.held.version
+        if not self._is_behind:
+            self.applied_version, self._plane_version = version, 0
+        elif event.is_applied:
+            self._plane_version = version
         self.errors = event.errors
         effects = self._acknowledge()
         if self._is_dirty:
@@ -316,11 +324,11 @@ class EndpointTable:
         return [*effects, SetRetry(event.now + retry_s)]
 
     def _acknowledge(self) -> list[Effect]:
-        current = (self.applied_version, self.errors)
-        if not self._is_connected or current in (self._acknowledged, (0, ())):
+        current = SendApplied(self.applied_version, self.errors, self._plane_version)
+        if not self._is_connected or current in (self._acknowledged, SendApplied(0)):
             return []
         self._acknowledged = current
-        return [SendApplied(*current)]
+        return [current]
 
     def check_invariants(self) -> None:
         """Assert internal consistency. Tests call this after every step."""

@@ -17,12 +17,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from skep.domain.base import replace
 from skep.domain.ingress import PING_PORT, PING_PROBE
 from skep.domain.messages.attach import ROUTER_FILE, ROUTER_SOCKET
 from skep.domain.messages.endpoints import RouterFiles, ServiceEndpoints
 from skep.domain.messages.netproxy_errors import ErrorScope, NetproxyError
 from skep.netproxy.core.addressing import Addressing
+from skep.netproxy.core.dataplane import ROUTER_PAUSED
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.router.adapters.counters import RequestCounters
@@ -102,7 +102,6 @@ class RouterServer:
         self._changed = asyncio.Event()  # Replaced after each change.
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._is_behind = False
-        self._router_version = 0  # The router chooses no task that this version has removed.
         self._pacer = Pacer()
         self._due: asyncio.TimerHandle | None = None
         self.on_due: Callable[[], None] = lambda: None
@@ -150,18 +149,16 @@ class RouterServer:
         `on_due` is called when the pause ends, and must cause another call.
 
         Returns:
-            `BEHIND`, with the router's version, if the router may still send new requests to
-            removed tasks. Calling this again repeats the check.
+            `ROUTER_PAUSED` if changes are deferred. `BEHIND` if the router is slow, and may still
+            send new requests to removed tasks; calling this again repeats the check.
         """
         before = self._snapshot
         both = (before.services, snapshot.services)
         touched = [[services.get(key) for services in both] for key in changed(*both)]
         routed = [pair for pair in touched if affects_router(*pair)]
         is_same_network = (before.networks, before.avoided) == (snapshot.networks, snapshot.avoided)
-        if snapshot.version < before.version:
-            self._router_version = 0  # The cluster was restored from a backup.
-        elif routed and is_same_network and self._defer(routed):
-            return self._report(self._is_behind or any(has_lost_tasks(*pair) for pair in routed))
+        if routed and is_same_network and self._defer(routed):
+            return (ROUTER_PAUSED, BEHIND) if self._is_behind else (ROUTER_PAUSED,)
         self._snapshot = snapshot
         if not before.version or not is_same_network or routed:
             old = self._listing if self._is_current else None
@@ -174,9 +171,7 @@ class RouterServer:
                 self._is_behind = not await self._wait_for_router()
         if self._is_behind:
             self._is_behind = not await self._has_caught_up()
-        if not self._is_behind:
-            self._router_version = snapshot.version
-        return self._report(self._is_behind)
+        return (BEHIND,) if self._is_behind else ()
 
     def _defer(self, changes: Sequence[Sequence[ServiceEndpoints | None]]) -> bool:
         """Return whether these changes of services wait for `on_due`, and schedule it if so."""
@@ -187,9 +182,6 @@ class RouterServer:
             self._due.cancel()
         self._due = loop.call_later(self._pacer.due_at - loop.time(), self.on_due)
         return True
-
-    def _report(self, is_behind: bool) -> tuple[NetproxyError, ...]:
-        return (replace(BEHIND, router_version=self._router_version),) if is_behind else ()
 
     async def is_serving(self) -> bool:
         """Return whether a router has loaded its routes, responds, and is not stopping."""

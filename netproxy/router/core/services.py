@@ -472,13 +472,12 @@ def affects_router(before: ServiceEndpoints | None, after: ServiceEndpoints | No
 def can_defer(before: ServiceEndpoints | None, after: ServiceEndpoints | None) -> bool:
     """Return whether a router that has `before` may receive `after` a little later.
 
-    That is the case if only tasks have changed, unless the new tasks end an outage. Managers keep a
-    removed task running for a router that is behind, but only while its service has routes.
+    That is the case if only tasks have changed, unless the router has none of the serving tasks.
     """
     if before is None or after is None or strip_tasks(before) != strip_tasks(after):
         return False
-    alive = {task.task_id for task in (*after.endpoints, *after.inactive_endpoints)}
-    return not after.endpoints or any(task.task_id in alive for task in before.endpoints)
+    serving = {task.task_id for task in after.endpoints}
+    return not serving or any(task.task_id in serving for task in before.endpoints)
 
 
 class TargetCache:

@@ -438,6 +438,8 @@ class NetproxyApplied(Struct, frozen=True, kw_only=True):
 
     version: int
     errors: tuple[NetproxyError, ...] = ()
+    plane_version: int = 0
+    """While changes for the router are deferred, the later version that all else has applied."""
 
 
 class NetproxyMessage(Struct, frozen=True, kw_only=True):

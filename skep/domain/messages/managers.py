@@ -133,6 +133,8 @@ class AppliedVersion(Struct, frozen=True, kw_only=True):
 
     node_id: NodeId
     version: int
+    plane_version: int = 0
+    """See `NetproxyApplied.plane_version`."""
 
 
 class EndpointProgress(Struct, frozen=True, kw_only=True):

@@ -32,8 +32,6 @@ class NetproxyError(Struct, frozen=True, kw_only=True):
     """The affected published port, or 0 if the error is not about a specific port."""
     is_port_held: bool = False
     """Whether another process on the node uses the port, or it is reserved for such a process."""
-    router_version: int = 0
-    """If the scope is ROUTER, the latest version that the router has applied, or 0 if unknown."""
 
     @property
     def affects_all_ports(self) -> bool:

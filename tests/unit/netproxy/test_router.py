@@ -284,8 +284,7 @@ def test_running_router_is_behind_until_it_applies_a_removal(
                 await http_get(*router, "/services")
             async with await asyncio.start_server(ping, host, PING_PORT):
                 smaller = snapshot("here", version=2)
-                behind = replace(module.BEHIND, router_version=1)
-                assert [await server.update(smaller) for _ in range(2)] == [(behind,)] * 2
+                assert [await server.update(smaller) for _ in range(2)] == [(module.BEHIND,)] * 2
                 status = 200
                 monkeypatch.setattr(module, "RECHECK_TIMEOUT_S", 30.0)
                 assert await server.update(smaller) == ()

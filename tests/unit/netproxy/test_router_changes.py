@@ -19,11 +19,12 @@ from skep.domain.rows.datapaths import PathState, PathTransport
 from skep.domain.rows.objects import Attachment
 from skep.domain.spec.canary import BUCKETS
 from skep.netproxy.core.addressing import KernelAddressing
+from skep.netproxy.core.dataplane import ROUTER_PAUSED
 from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.holding import HeldService, HolderPorts
 from skep.netproxy.core.probes import PathKey
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.router.adapters.server import BEHIND, RouterServer
+from skep.netproxy.router.adapters.server import RouterServer
 from skep.netproxy.router.core import pacing, series, services
 from skep.netproxy.router.core.pacing import Pacer
 from skep.netproxy.router.core.scrape import Scrape
@@ -199,7 +200,8 @@ def test_tasks_that_do_not_serve_cause_no_new_listing() -> None:
     ("before", "after", "expected"),
     [
         (site("a", 1), site("a", 1, 2), True),
-        (site("a", 1), site("a", 2, inactive=(1,)), True),
+        (site("a", 1, 2), site("a", 2, 3, inactive=(1,)), True),
+        (site("a", 1), site("a", 2, inactive=(1,)), False),
         (site("a", 1), site("a"), True),
         (site("a"), site("a", 1), False),
         (site("a", 1), site("a", 2), False),
@@ -267,19 +269,19 @@ def set_pause(monkeypatch: pytest.MonkeyPatch, pause_s: float) -> None:
     monkeypatch.setattr(pacing, "MAX_PAUSE_S", pause_s)
 
 
-def test_deferred_removal_is_reported_until_the_router_has_applied_it(
+def test_changes_are_reported_as_deferred_until_the_router_has_applied_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_pause(monkeypatch, 3600.0)
 
     async def scenario() -> None:
         async with fake_router(tmp_path) as router:
-            assert await router.apply(cluster(1, site("a", 1))) == ()
-            assert await router.server.update(cluster(2, site("a", 1, 2))) == ()
-            replaced = site("a", 2, inactive=(1,))
+            assert await router.apply(cluster(1, site("a", 1, 4))) == ()
+            assert await router.server.update(cluster(2, site("a", 1, 2, 4))) == (ROUTER_PAUSED,)
+            replaced = site("a", 2, 4, inactive=(1,))
             for version in (3, 4):
                 errors = await router.server.update(cluster(version, replaced))
-                assert errors == (replace(BEHIND, router_version=1),)
+                assert errors == (ROUTER_PAUSED,)
             # A new route does not wait, and takes the deferred changes with it.
             assert await router.apply(cluster(5, replaced, site("b", 3))) == ()
             assert "10.0.0.1/32" not in router.listed

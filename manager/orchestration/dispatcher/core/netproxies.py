@@ -25,6 +25,13 @@ REPORT_VALID_S = 3.0
 LATE_S = 10.0
 
 
+class Versions(NamedTuple):
+    """The version that a netproxy has applied completely, and the one apart from its router."""
+
+    complete: int
+    plane: int
+
+
 class _Moment(NamedTuple):
     at: float
     version: int
@@ -64,20 +71,20 @@ class _Report:
     at: float
     listing: _Listing
     version: int
-    behind: dict[NodeId, int]
+    behind: dict[NodeId, Versions]
     awaited: dict[NodeId | None, _Moment] = field(default_factory=dict)
     late: frozenset[NodeId] = frozenset()
     lowest_version: int = field(init=False)
 
     def __post_init__(self) -> None:
-        self.lowest_version = min((self.version, *self.behind.values()))
+        self.lowest_version = min((self.version, *(item.complete for item in self.behind.values())))
 
     def version_of(self, node_id: NodeId) -> int:
-        return self.behind.get(node_id, self.version)
+        return self.behind[node_id].complete if node_id in self.behind else self.version
 
     def find_late(self, previous: Mapping[NodeId | None, _Moment], latest: int) -> None:
-        versions = ((None, self.version), *self.behind.items())
-        for key, version in versions:
+        for key in (None, *self.behind):
+            version = self.version if key is None else self.version_of(key)
             moment = previous.get(key)
             if moment is not None and version < moment.version:
                 self.awaited[key] = moment
@@ -92,7 +99,7 @@ class _Absent(NamedTuple):
 
     nodes: Sequence[NodeId]
     until: float
-    reconnecting: dict[NodeId, int]
+    reconnecting: dict[NodeId, Versions]
     silent: frozenset[NodeId]
 
 
@@ -133,10 +140,11 @@ class NetproxyTracker:
             listing = previous.listing
         else:
             return 0
-        behind: dict[NodeId, int] = {}
+        behind: dict[NodeId, Versions] = {}
         for item in progress.behind:
+            versions = Versions(item.version, max(item.version, item.plane_version))
             # Two netproxies may briefly have the same node ID.
-            behind[item.node_id] = min(item.version, behind.get(item.node_id, item.version))
+            behind[item.node_id] = Versions(*map(min, versions, behind.get(item.node_id, versions)))
         report = self._reports[manager_id] = _Report(now, listing, progress.version, behind)
         report.find_late({} if previous is None else previous.awaited, latest)
         return listing.version
@@ -179,7 +187,7 @@ class NetproxyTracker:
 
     def iter_behind(
         self, now: float, nodes: Sequence[NodeId], version: int
-    ) -> Iterator[tuple[NodeId, int]]:
+    ) -> Iterator[tuple[NodeId, Versions]]:
         """Yield the live netproxies that may not have applied `version`, with their own versions.
 
         A netproxy counts even if it is not among `nodes`, because it may connect before its node's
@@ -189,9 +197,10 @@ class NetproxyTracker:
         for report in tuple(self._get_reports(now).values()):
             if report.lowest_version < version:
                 node_ids = report.listing.node_ids if report.version < version else report.behind
+                current = Versions(report.version, report.version)
                 for node_id in node_ids:
-                    if (applied := report.version_of(node_id)) < version:
-                        yield node_id, applied
+                    if (versions := report.behind.get(node_id, current)).complete < version:
+                        yield node_id, versions
         yield from self._find_absent(now, nodes).reconnecting.items()
 
     def list_silent(self, now: float, nodes: Sequence[NodeId]) -> frozenset[NodeId]:
@@ -209,7 +218,7 @@ class NetproxyTracker:
             seen = ((key, self._last_seen.get(key, self._never_seen)) for key in sorted(missing))
             recent = {key: item for key, item in seen if now <= item.at + SILENT_GRACE_S}
             until = min((item.at + SILENT_GRACE_S for item in recent.values()), default=math.inf)
-            versions = {key: item.version for key, item in recent.items()}
+            versions = {key: Versions(item.version, 0) for key, item in recent.items()}
             absent = _Absent(nodes, until, versions, frozenset(missing.difference(recent)))
             self._absent = absent
         return absent

@@ -356,6 +356,10 @@ class EndpointFeed:
             return True
         return self._node_networks.has_used(node_id, scope.networks, since)
 
+    def is_routed(self, service_id: ServiceId, since: int) -> bool:
+        """Return whether a service may have had routes at version `since` or later."""
+        return since < self._floor or self._index.scope_since(service_id, since).is_routed
+
     def update_since(
         self, version: int, recipient: Recipient, position: StatePosition | None = None
     ) -> list[bytes]:

@@ -119,6 +119,25 @@ def test_keepalive_advances_the_version_without_an_acknowledgment() -> None:
     assert driver(received(incremental_update(7, 8))) == [SendApplied(8)]
 
 
+def test_version_is_not_acknowledged_completely_while_the_router_pauses() -> None:
+    driver = connected_driver(web("t1", "t2"), version=5)
+    driver(received(incremental_update(5, 6, web("t2"))))
+    assert driver(PlaneApplied(0.0, 6, is_router_paused=True)) == [SendApplied(5, (), 6)]
+    assert driver(received(incremental_update(6, 7))) == []
+    # Neither a failure nor a new stream loses that.
+    driver(RetryReached())
+    errors = (all_ports_error("no rules"),)
+    assert driver(PlaneApplied(0.0, 7, errors, is_applied=False))[0] == SendApplied(5, errors, 6)
+    assert driver(StreamOpened()) == [SendFollow(0)]
+    driver(RetryReached())
+    assert driver(PlaneApplied(0.0, 7)) == [SendApplied(7)]
+
+
+def test_full_state_is_acknowledged_even_at_the_requested_version() -> None:
+    driver = connected_driver(web("t1"), version=5)
+    assert driver(received(full_update(5, web("t1")))) == [SendApplied(5)]
+
+
 def test_changes_are_merged_into_their_service() -> None:
     driver = connected_driver(web("t2", "t3"), version=5)
     added = web("t1").endpoints

@@ -41,8 +41,7 @@ def with_netproxy(row: Node) -> Node:
 
 def is_drained_with(*netproxies: NetproxyProgress, is_routed: bool) -> bool:
     """Return whether a task that left at version 7 is drained, after the grace period."""
-    routes = (HttpRoute(host="example.org", port=80),) if is_routed else ()
-    web = service(spec=service_spec(routes=routes))
+    web = service()
     router = service(
         "s2", "ingress", spec=router_spec(Router(PROCESS, "traefik"), shares_machine=True)
     )
@@ -53,7 +52,9 @@ def is_drained_with(*netproxies: NetproxyProgress, is_routed: bool) -> bool:
     tx.create(replace(stopping, desired_state=DesiredState.SHUTDOWN))
     tx.create(task("t2", TaskState.RUNNING, service_id=router.id, node_id=WITH_ROUTER))
     now, tracker = SILENT_GRACE_S + 1, NetproxyTracker(0.0)
-    feed = Mock(has_endpoint=lambda _: False, changed_at=lambda _: 7)
+    feed = Mock(
+        has_endpoint=lambda _: False, changed_at=lambda _: 7, is_routed=lambda *_: is_routed
+    )
     coordinator = DrainCoordinator(lambda: now, Mock(tables=tx), feed, tracker)
     tracker.reported(now, M1, None, netproxies, 7)
     return bool(coordinator.drained(WITHOUT_ROUTER, set()).ready)
@@ -70,13 +71,11 @@ def test_router_without_its_netproxy_delays_only_routed_tasks(
     assert is_drained_with(netproxy, is_routed=is_routed) is is_drained
 
 
-@pytest.mark.parametrize(("router_version", "is_drained"), [(0, False), (6, False), (7, True)])
-def test_router_that_is_behind_delays_only_the_tasks_that_it_may_still_have(
-    router_version: int, *, is_drained: bool
-) -> None:
-    error = NetproxyError(message="behind", scope=ErrorScope.ROUTER, router_version=router_version)
-    netproxy = NetproxyProgress(node_id=WITH_ROUTER, version=9, errors=(error,))
-    assert is_drained_with(netproxy, is_routed=True) is is_drained
+@pytest.mark.parametrize("is_routed", [True, False])
+def test_router_that_is_behind_delays_only_routed_tasks(*, is_routed: bool) -> None:
+    error = NetproxyError(message="behind", scope=ErrorScope.ROUTER)
+    netproxy = NetproxyProgress(node_id=WITH_ROUTER, version=7, errors=(error,))
+    assert is_drained_with(netproxy, is_routed=is_routed) is not is_routed
 
 
 class Drain:
@@ -105,9 +104,12 @@ class Drain:
         stopping = serving_task("t1", attachments=ON_NET1, desired_state=DesiredState.SHUTDOWN)
         self.manager.commit(stopping)
 
-    def report(self, missing: str = "", **behind: int) -> None:
+    def report(self, missing: str = "", plane: int = 0, **behind: int) -> None:
         version = self.manager.feed.version
-        versions = tuple(AppliedVersion(node_id=NodeId(n), version=v) for n, v in behind.items())
+        versions = tuple(
+            AppliedVersion(node_id=NodeId(n), version=v, plane_version=plane)
+            for n, v in behind.items()
+        )
         listed = (row.id for row in self._nodes if row.id != missing)
         netproxies = tuple(NetproxyProgress(node_id=key, version=0) for key in listed)
         progress = EndpointProgress(version=version, behind=versions)
@@ -151,6 +153,16 @@ def test_drain_awaits_a_node_until_it_has_applied_that_a_port_was_removed() -> N
     assert not drain.is_drained
     drain.report(n3=2)
     assert drain.is_drained
+
+
+@pytest.mark.parametrize("is_routed", [True, False])
+def test_paused_router_delays_only_routed_tasks(*, is_routed: bool) -> None:
+    drain = Drain()
+    routes = (HttpRoute(host="example.org", port=80),) if is_routed else ()
+    drain.manager.commit(replace(drain.web, spec=replace(drain.web.spec, routes=routes)))
+    drain.stop()
+    drain.report(n2=2, plane=3)
+    assert drain.is_drained is not is_routed
 
 
 def test_late_node_causes_a_warning_instead_of_delaying_convergence() -> None:

@@ -49,18 +49,24 @@ def start(at: float = 0.0) -> tuple[NetproxyTracker, Manager, Manager]:
     return tracker, Manager(tracker, M1), Manager(tracker, M2)
 
 
+def find_behind(
+    tracker: NetproxyTracker, now: float, nodes: Sequence[NodeId], version: int
+) -> dict[NodeId, int]:
+    return {key: item.complete for key, item in tracker.iter_behind(now, nodes, version)}
+
+
 def test_netproxy_has_the_version_of_its_manager_unless_it_is_behind() -> None:
     tracker, first, second = start()
     first.report(1.0, 7, [N1])
     second.report(1.0, 7, [N2], {N2: 5})
-    assert dict(tracker.iter_behind(1.5, NODES, 5)) == {}
-    assert dict(tracker.iter_behind(1.5, NODES, 6)) == {N2: 5}
+    assert find_behind(tracker, 1.5, NODES, 5) == {}
+    assert find_behind(tracker, 1.5, NODES, 6) == {N2: 5}
     assert tracker.find_lowest_version(1.5) == 5
     second.report(2.0, 8)
-    assert dict(tracker.iter_behind(2.0, NODES, 7)) == {}
-    assert dict(tracker.iter_behind(2.0, NODES, 8)) == {N1: 7}
+    assert find_behind(tracker, 2.0, NODES, 7) == {}
+    assert find_behind(tracker, 2.0, NODES, 8) == {N1: 7}
     # A netproxy counts even if its node has not registered yet.
-    assert dict(tracker.iter_behind(2.0, (), 9)) == {N1: 7, N2: 8}
+    assert find_behind(tracker, 2.0, (), 9) == {N1: 7, N2: 8}
 
 
 def test_report_is_ignored_if_its_omitted_list_is_unknown() -> None:
@@ -76,7 +82,7 @@ def test_report_of_the_previous_release_has_the_version_of_each_netproxy() -> No
     tracker = NetproxyTracker(0.0)
     netproxies = NetproxyProgress(node_id=N1, version=7), NetproxyProgress(node_id=N2, version=5)
     tracker.reported(1.0, M1, None, netproxies, 7)
-    assert [dict(tracker.iter_behind(1.0, NODES, version)) for version in (5, 7, 8)] == [
+    assert [find_behind(tracker, 1.0, NODES, version) for version in (5, 7, 8)] == [
         {},
         {N2: 5},
         {N1: 7, N2: 5},
@@ -93,8 +99,8 @@ def test_lower_version_counts_while_two_managers_report_a_netproxy() -> None:
 
 def test_new_leader_awaits_every_node_for_one_grace_period() -> None:
     tracker, _, _ = start(10.0)
-    assert dict(tracker.iter_behind(10.0 + SILENT_GRACE_S, NODES, 1)) == {N1: 0, N2: 0}
-    assert dict(tracker.iter_behind(10.1 + SILENT_GRACE_S, NODES, 1)) == {}
+    assert find_behind(tracker, 10.0 + SILENT_GRACE_S, NODES, 1) == {N1: 0, N2: 0}
+    assert find_behind(tracker, 10.1 + SILENT_GRACE_S, NODES, 1) == {}
     assert tracker.list_silent(10.1 + SILENT_GRACE_S, NODES) == {N1, N2}
 
 
@@ -103,12 +109,12 @@ def test_disconnected_netproxy_is_awaited_for_one_grace_period() -> None:
     first.report(20.0, 5, [N1])
     second.report(19.0, 5, [N2])
     second.report(20.0, 6)
-    assert dict(tracker.iter_behind(20.0, NODES, 5)) == {}
+    assert find_behind(tracker, 20.0, NODES, 5) == {}
     # N1 disconnects, and N2's manager stops reporting.
     first.report(21.0, 9, [])
-    assert dict(tracker.iter_behind(21.0, NODES, 5)) == {N1: 5}
-    assert dict(tracker.iter_behind(20.0 + SILENT_GRACE_S, NODES, 5)) == {N1: 5, N2: 6}
-    assert dict(tracker.iter_behind(20.1 + SILENT_GRACE_S, NODES, 5)) == {}
+    assert find_behind(tracker, 21.0, NODES, 5) == {N1: 5}
+    assert find_behind(tracker, 20.0 + SILENT_GRACE_S, NODES, 5) == {N1: 5, N2: 6}
+    assert find_behind(tracker, 20.1 + SILENT_GRACE_S, NODES, 5) == {}
 
 
 def test_netproxy_is_late_only_if_it_lacks_one_change_for_long() -> None:

@@ -249,11 +249,11 @@ FIELDS: dict[str, dict[Rule, str]] = {
         VALIDATED: "port loss_percent rtt_ms",
         SCALAR: "transport state is_received",
     },
-    "NetproxyApplied": {SCALAR: "version", NESTED: "errors"},
+    "NetproxyApplied": {SCALAR: "version plane_version", NESTED: "errors"},
     "NetproxyError": {
         BOUNDED: "message service_name",
         VALIDATED: "port",
-        SCALAR: "scope is_port_held router_version",
+        SCALAR: "scope is_port_held",
     },
     "Diagnosis": {
         MATCHED: "query_id",
