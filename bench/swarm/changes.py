@@ -44,6 +44,8 @@ from tests.support.managers import Managers
 WORKERS, SMALL_WORKERS, REPLICAS = 1000, 50, 3
 # Phases last a multiple of this, so that they have equal shares of metrics reports and heartbeats.
 PERIOD_S = STEP_S * MIN_BATCHES_PER_REPORT
+# A minute. The first write of the metrics history also creates all series.
+SETTLE_PERIODS = 6
 IDLE, PRIVATE, PUBLISHED = PHASES = ("idle", "private", "published")
 IDLE_CPU = "idle: managers' CPU"
 PRIVATE_CPU = "private update: managers' CPU time"
@@ -92,7 +94,7 @@ class Phases:
         async with self.board.watching():
             for name in (PRIVATE, PUBLISHED):
                 await self._release(name)
-            await asyncio.sleep(self.schedule.period_s)
+            await asyncio.sleep(SETTLE_PERIODS * self.schedule.period_s)
             names = [*self.schedule.phases]
             for _ in range(self.schedule.rounds):
                 for name in names:
