@@ -68,7 +68,7 @@ BUDGETS = {
         _returning(snapshot, "find_peers", []), SCRIPTED["group"], range(2), EXCEEDED
     ),
     "stops in the same command use up a group's budget": Ablation(
-        _reusing_plans, SCRIPTED["group drains"], range(11, 27), EXCEEDED
+        _reusing_plans, SCRIPTED["group drains"], range(42, 74), EXCEEDED
     ),
     "a new leader does not trust stored availability": Ablation(
         _trust_stored_statuses, SCRIPTED["failover"], range(8), EXCEEDED

@@ -480,7 +480,7 @@ ABLATIONS = {
     ),
     # A netproxy that was disconnected for a long time receives the full state.
     "full state after a gap": Ablation(
-        networks.skip_full_state, "lost-changes", (0, 2), ("converged", "but still routes via")
+        networks.skip_full_state, "lost-changes", (0, 2), ("services differ",)
     ),
     # A task keeps its own names while it does not serve traffic.
     "own names": Ablation(
