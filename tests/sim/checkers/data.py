@@ -229,7 +229,7 @@ class DataChecker:
         """
         spec = process.assignment.spec
         for mounted in process.writable:
-            if self.is_given_up(process, mounted.directory):
+            if self.is_given_up(process, mounted.directory) or _is_unverifiable(process, mounted):
                 continue
             written = mounted.directory, next(self._generations)
             mounted.directory.generations.add(written[1])
@@ -335,6 +335,16 @@ class DataChecker:
 
     def _original_name(self, name: str) -> str:
         return self._original_names.get(name, name)
+
+
+def _is_unverifiable(process: Process, mounted: Mounted) -> bool:
+    """Return whether a task writes below a missing disk, to a host path that no deploy has checked.
+
+    The path's first writer may; see "Host paths" in docs/reference/limitations.md. Any later task
+    has already failed the check for its predecessor's data.
+    """
+    checked = (row.path for row in process.assignment.host_paths)
+    return mounted.directory.is_mount_point and mounted.source not in checked
 
 
 def _is_single(spec: ServiceSpec) -> bool:

@@ -44,6 +44,8 @@ class Directory:
     marker: Marker | None = None
     """What the agent has stored next to the directory."""
     birth: int = 0
+    is_mount_point: bool = False
+    """Whether it only stands in for the directory on a disk that is not mounted."""
     is_protected: bool = False
     """Whether the agent has taken the volume away from its engine."""
     project: SimProjectFiles = field(default_factory=SimProjectFiles)
@@ -214,7 +216,7 @@ class MachineVolumes:
         self._unmounted, self.is_disk_mounted = dict(self.local), False
         self.local.clear()
         for name in (name for name in self._unmounted if name.startswith("/")):
-            self.create_volume(name)
+            self.create_volume(name).is_mount_point = True
 
     def remount_disk(self) -> None:
         """Undo `unmount_disk`, which hides whatever has been created under the same names."""
