@@ -16,7 +16,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,6 +30,7 @@ from skep.domain.base import NetworkId, NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.attach import router_directory
 from skep.domain.messages.endpoints import (
     Endpoint,
+    EndpointChanges,
     EndpointUpdate,
     LostNodes,
     NetproxyApplied,
@@ -81,6 +82,7 @@ raise SystemExit(main.main())
 REPLACED = "netproxy CPU per replaced task"
 
 Results = dict[str, float]
+Tasks = tuple[Endpoint, ...]
 
 
 class Layout(NamedTuple):
@@ -93,7 +95,10 @@ class Layout(NamedTuple):
 
 
 class FakeManager:
-    """Sends changes to one netproxy, and tracks its acknowledgments."""
+    """Sends changes to one netproxy, and tracks its acknowledgments.
+
+    Like a real manager, it sends incremental frames only to a netproxy that accepts them.
+    """
 
     def __init__(self, layout: Layout, own: NodeEntry) -> None:
         self._layout = layout
@@ -104,6 +109,8 @@ class FakeManager:
         self._services = [self._create_service(number) for number in range(layout.services)]
         self._frames = asyncio.Queue[EndpointUpdate]()
         self._version = 0
+        self._accepts_changes = False
+        self._lost = LostNodes()
         self._applied = NetproxyApplied(version=0)
         self._progress = asyncio.Condition()
         self.send(
@@ -122,15 +129,18 @@ class FakeManager:
                 try:
                     frame = await asyncio.wait_for(self._frames.get(), PAUSE_S)
                 except TimeoutError:
-                    self.send()
+                    self._notify(is_keepalive=self._accepts_changes)
                 else:
                     await stream.send(codec.encode(frame))
 
         writer = asyncio.ensure_future(write())
         try:
             while (frame := await stream.receive()) is not None:
+                message = codec.decode(NetproxyMessage, frame)
+                if message.follow is not None:
+                    self._accepts_changes = message.follow.accepts_changes
                 async with self._progress:
-                    self._applied = codec.decode(NetproxyMessage, frame).applied or self._applied
+                    self._applied = message.applied or self._applied
                     self._progress.notify_all()
         finally:
             writer.cancel()
@@ -164,13 +174,11 @@ class FakeManager:
             ((*rest, new), (old,), TASK_S),
             ((*rest, new), (), 0.0),
         ):
-            service = replace(service, endpoints=serving, inactive_endpoints=inactive)
-            version = self.send(services=(service,))
+            version = self._send_tasks({number: (serving, inactive)})
             # Managers wait only before they stop a task.
             if old in inactive:
                 await self.wait(version)
             await asyncio.sleep(pause_s)
-        self._services[number] = service
 
     async def replace_tasks(self, count: int) -> None:
         """Replace one task in each of `count` services, in overlapping updates."""
@@ -189,18 +197,27 @@ class FakeManager:
     async def lose_node(self, number: int) -> None:
         """Report another node as lost, and take its tasks out of service."""
         lost = [node.node_id for node in self.nodes[1 : number + 2]]
-        self._notify(lost=LostNodes(node_ids=tuple(lost)))
-        changed = []
+        previous, self._lost = self._lost, LostNodes(node_ids=tuple(lost))
+        self._notify(lost=self._lost.relative_to(previous) if self._accepts_changes else self._lost)
+        changed = {}
         for index, service in enumerate(self._services):
             if gone := [task for task in service.endpoints if task.node_id in lost]:
                 serving = tuple(task for task in service.endpoints if task not in gone)
-                inactive = (*service.inactive_endpoints, *gone)
-                changed.append(replace(service, endpoints=serving, inactive_endpoints=inactive))
-                self._services[index] = changed[-1]
-        await self.wait(self.send(services=tuple(changed)))
+                changed[index] = serving, (*service.inactive_endpoints, *gone)
+        await self.wait(self._send_tasks(changed))
+
+    def _send_tasks(self, tasks: Mapping[int, tuple[Tasks, Tasks]]) -> int:
+        """Set the serving and the inactive tasks of some services, and return the new version."""
+        changes = tuple(_find_changes(self._services[index], *new) for index, new in tasks.items())
+        for index, change in zip(tasks, changes, strict=True):
+            self._services[index] = change.apply_to(self._services[index])
+        if self._accepts_changes:
+            return self.send(changes=changes)
+        return self.send(services=tuple(self._services[index] for index in tasks))
 
     def _notify(self, **fields: Any) -> None:
-        self._frames.put_nowait(EndpointUpdate(from_version=0, version=0, **fields))
+        version = self._version
+        self._frames.put_nowait(EndpointUpdate(from_version=version, version=version, **fields))
 
     def _create_node(self) -> NodeEntry:
         number = next(self._numbers)
@@ -231,6 +248,19 @@ class FakeManager:
         route = HttpRoute(host=f"{name}.example.org", port=80, tls=RouteTls.AUTO)
         routing = routing_of(ServiceSpec(name=name, task=TaskSpec(run=RunSpec()), routes=(route,)))
         return replace(service, router_labels=routing.labels, routed=(80,))
+
+
+def _find_changes(service: ServiceEndpoints, serving: Tasks, inactive: Tasks) -> EndpointChanges:
+    """Return the changes that give a service these tasks."""
+    gone = {*service.endpoints, *service.inactive_endpoints}.difference(serving, inactive)
+    return EndpointChanges(
+        service_id=service.service_id,
+        endpoints=tuple(task for task in serving if task not in service.endpoints),
+        inactive_endpoints=tuple(
+            task for task in inactive if task not in service.inactive_endpoints
+        ),
+        removed=tuple(sorted(task.task_id for task in gone)),
+    )
 
 
 @contextlib.asynccontextmanager
