@@ -128,7 +128,7 @@ class _Layout:
         """Return a service's entries, which are cached until its addresses change."""
         entries = self._entries.get(route.service.service_id)
         if entries is None or entries[:2] != target[1:]:
-            listed = self._build_entries(route, target._replace(service=route.service))
+            listed = self._build_entries(route, target)
             encoded = b"".join(_encoded(entry) + b"," for entry in listed)
             ids, digest = tuple(entry["ID"] for entry in listed), hashlib.sha256(encoded).digest()
             entries = _Entries(target.addresses, target.canaries, ids, encoded, digest)
@@ -181,7 +181,7 @@ def build_listing(  # noqa: PLR0913 - independent inputs
     affect the result.
     """
     targets, limiter = tuple(targets), limiter or SeriesLimiter()
-    services = [strip_tasks(target.service) for target in targets]
+    services = [target.service for target in targets]
     routes = [
         _Route(
             row,
@@ -435,6 +435,7 @@ class Target(NamedTuple):
     """A service and the addresses of its healthy tasks."""
 
     service: ServiceEndpoints
+    """Without its tasks (`strip_tasks`), so that it stays equal when they change."""
     addresses: tuple[str, ...] = ()
     canaries: tuple[str, ...] = ()
     """During a release, the tasks of the new revision. They are not included in `addresses`."""
@@ -522,11 +523,11 @@ def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Targe
         if not service.router_labels:
             continue
         if isinstance(service, HeldService):
-            yield Target(service, (HOLDER_HOST,))
+            yield Target(strip_tasks(service), (HOLDER_HOST,))
             continue
         addresses = locate(service.endpoints)
         if service.split is None:
-            yield Target(service, addresses)
+            yield Target(strip_tasks(service), addresses)
             continue
         new = frozenset(service.split.task_ids)
         stable = locate([task for task in service.endpoints if task.task_id not in new])
@@ -534,4 +535,4 @@ def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Targe
         if set(canaries).isdisjoint(addresses):
             # This node cannot reach the canary, or the canary has no share.
             service = replace(service, split=replace(service.split, buckets=()))
-        yield Target(service, stable, canaries)
+        yield Target(strip_tasks(service), stable, canaries)
