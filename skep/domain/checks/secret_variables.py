@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from skep.domain.base import Struct, encode
-from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES
 from skep.domain.options.templates import Secrets, expand_run, list_secret_keys, sample_values
 from skep.domain.secret_variables import (
     REFERENCE,
@@ -25,6 +24,8 @@ from skep.errors import invalid_field
 if TYPE_CHECKING:
     from skep.domain.messages.session import FileDependency
 
+# The size of a task's environment. The kernel has the same limit for a single variable.
+ENVIRONMENT_LIMIT_BYTES = 128 * 1024
 # An encrypted env file has one secret for each variable.
 SECRETS_LIMIT = 512
 MISPLACED = (
@@ -94,7 +95,6 @@ def decode_secrets(
     return secrets
 
 
-# The kernel has the same limit for a single variable.
 _LIMIT = f"{ENVIRONMENT_LIMIT_BYTES // 1024} KiB"
 
 

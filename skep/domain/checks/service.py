@@ -19,9 +19,9 @@ from skep.domain.checks.budgets import check_budget, find_group_conflicts
 from skep.domain.checks.canary import check_canary
 from skep.domain.checks.container import check_container, check_files, check_network_mode
 from skep.domain.checks.project import check_local_paths, check_project_mounts
-from skep.domain.checks.secret_variables import check_references
+from skep.domain.checks.secret_variables import ENVIRONMENT_LIMIT_BYTES, check_references
 from skep.domain.ciphertext import STILL_ENCRYPTED, has_ciphertext
-from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES, LABEL_LIMIT, SPEC_LIMIT_BYTES
+from skep.domain.messages.control import LABEL_LIMIT, SPEC_LIMIT_BYTES
 from skep.domain.options.dockerdefaults import REMEMBERED
 from skep.domain.options.option import check, iter_non_default
 from skep.domain.options.service import CONTAINER_ONLY, DEFAULT_SPEC, SERVICE

@@ -40,7 +40,6 @@ from skep.domain.spec.storage import MountKind
 # These limits are enforced by the API, and errors state the limit.
 STACK_FILE_LIMIT_BYTES = 1024 * 1024
 SPEC_LIMIT_BYTES = 256 * 1024
-ENVIRONMENT_LIMIT_BYTES = 128 * 1024
 LABEL_LIMIT = 64
 
 

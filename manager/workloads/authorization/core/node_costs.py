@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from skep.domain import bundles, node_limits
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.checks.secret_variables import ENVIRONMENT_LIMIT_BYTES
 from skep.domain.devices import DeviceNeed, list_needs
-from skep.domain.messages.control import ENVIRONMENT_LIMIT_BYTES
 from skep.domain.options.template_budget import FILES_LIMIT
 from skep.domain.options.types import INT64_MAX
 from skep.domain.rows.devices import DeviceInventory
