@@ -221,6 +221,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     node.components.authority = AcmeAuthority()
     node.leader.has_lego = lambda: find_lego() is not None
     node.components.manages_storage = True
+    node.attempt_login = attempt_login
     watch_ca(node.store, config.cluster_id, credentials)
     env.spawn("identity", credentials.watch(env))
     env.spawn(
@@ -280,8 +281,7 @@ async def _serve_http(
 
     A port that is in use causes only a warning, because the manager's other work is more important.
     """
-    node.gateway.enable_logins(attempt_login)
-    local = HttpServer(env, node.gateway.serve, credentials.identity)
+    local = _create_docker_server(env, node, credentials)
     try:
         local.listen_unix(Path(config.data_dir) / DOCKER_SOCKET)
     except OSError as error:
@@ -299,7 +299,7 @@ async def _listen_http(
 ) -> AsyncIterator[None]:
     log.info("web UI and Docker API addresses=%s", ",".join(hosts) or "none")
     certificate = partial(ServerCertificate, env, node.store, credentials, _hosts(config))
-    docker_api = HttpServer(env, node.gateway.serve, credentials.identity)
+    docker_api = _create_docker_server(env, node, credentials)
     docker_tls, web_tls, web_hosts = certificate().context(), None, hosts[:1]
     if not is_loopback(parse_address(config.control)[0]):
         find = CustomCertificates(node.store, credentials).find
@@ -325,6 +325,11 @@ async def _listen_http(
             binding.cancel()
         for server in reversed(servers):
             await server.close()
+
+
+def _create_docker_server(env: Env, node: ManagerNode, credentials: Credentials) -> HttpServer:
+    # The first request creates the gateway.
+    return HttpServer(env, lambda request: node.gateway.serve(request), credentials.identity)
 
 
 def _list_http_hosts(config: ConfigFile) -> tuple[Hosts, Hosts]:

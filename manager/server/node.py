@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from skep.api import codec
@@ -17,6 +17,7 @@ from skep.domain.messages.calls import ResponseBatch
 from skep.domain.principal import Principal
 from skep.errors import CallError, Code
 from skep.identity.certificates import read_caller
+from skep.manager.api.barrier import ReadBarrier
 from skep.manager.api.control import watch
 from skep.manager.api.control.audit import AuditLog
 from skep.manager.api.control.backups import Backups
@@ -26,8 +27,6 @@ from skep.manager.api.control.managers import Managers, Sizes
 from skep.manager.api.control.service import Control
 from skep.manager.api.control.watch import Watches
 from skep.manager.api.diagnose.service import DiagnoseHandler
-from skep.manager.api.dockerapi.context import ReadBarrier, create_context
-from skep.manager.api.dockerapi.service import DockerApiRouter
 from skep.manager.api.logs.service import LogBroker
 from skep.manager.api.preflight.service import Preflight
 from skep.manager.api.webui.context import WebUiContext
@@ -63,6 +62,8 @@ from skep.runtime.supervisor import Child, Supervisor
 
 if TYPE_CHECKING:
     from skep.client import Cluster
+    from skep.manager.api.dockerapi.core.registries import LoginAttempt
+    from skep.manager.api.dockerapi.service import DockerApiRouter
 
 log = logging.getLogger(__name__)
 
@@ -149,7 +150,7 @@ class ManagerNode:
         self._supervisor = Supervisor(env, "manager", children, on_fatal)
         self._listener: Listener | None = None
         self._datagrams: DatagramSocket | None = None
-        self._gateway: DockerApiRouter | None = None
+        self.attempt_login: LoginAttempt | None = None
         self._served = Service()
         self.control: Control | None = None
 
@@ -167,8 +168,6 @@ class ManagerNode:
         address, service = self._listen_address(self._me.control_address), self._service()
         self._served = service
         self._listener = await self._env.transport.listen(address, service)
-        context = create_context(self._env, self.store, self.leader, self.config, service)
-        self._gateway = DockerApiRouter(dataclasses.replace(context, note=self._audit.record))
         self._env.spawn("history", self._history.run())
 
     async def stop(self) -> None:
@@ -188,11 +187,19 @@ class ManagerNode:
         assert self._listener is not None
         return self._listener.address
 
-    @property
+    @cached_property
     def gateway(self) -> DockerApiRouter:
-        """The Docker Engine API handler."""
-        assert self._gateway is not None
-        return self._gateway
+        """The Docker Engine API handler. Call `start` first, and set `attempt_login` for logins."""
+        # Imported lazily, because most clusters never receive a request from a Docker client.
+        from skep.manager.api.dockerapi.context import create_context
+        from skep.manager.api.dockerapi.service import DockerApiRouter
+
+        assert self._listener is not None
+        context = create_context(self._env, self.store, self.leader, self.config, self._served)
+        gateway = DockerApiRouter(dataclasses.replace(context, note=self._audit.record))
+        if self.attempt_login is not None:
+            gateway.enable_logins(self.attempt_login)
+        return gateway
 
     def web_ui_context(self, identity: Identity) -> WebUiContext:
         """Return the web UI's context. Call `start` first.

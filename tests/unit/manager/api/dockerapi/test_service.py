@@ -19,9 +19,9 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import User, UserRole
 from skep.domain.spec.service import ExposedPort, HealthCheck
 from skep.domain.spec.stacklabel import STACK_LABEL
+from skep.manager.api.barrier import MAX_STALENESS_S, RETRY_INTERVAL_S, ReadBarrier
 from skep.manager.api.dockerapi import streams
 from skep.manager.api.dockerapi.calls import REMOVAL_TIMEOUT_S
-from skep.manager.api.dockerapi.context import MAX_STALENESS_S, RETRY_INTERVAL_S, ReadBarrier
 from skep.manager.api.dockerapi.messages import Request, Response
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.orchestration.dispatcher.core.nodes import record_volume_deletion

@@ -169,6 +169,7 @@ def test_manager_does_not_import_optional_features_at_startup() -> None:
         "skep.ui",
         "skep.client",
         "aiohttp",
+        "skep.manager.api.dockerapi.context",
         "skep.manager.controllers.sleep",
     )
     assert subprocess.check_output(command, cwd=ROOT) == b"[]\n"
