@@ -1,7 +1,8 @@
 """Proxies a Skep package from an administrator to the node that an upgrade has claimed.
 
 Streams are routed as in `exec`: the leader sends a request to the node and connects the client to
-the stream that the node opens.
+the stream that the node opens. Every manager registers the handler, so the code of operations is
+imported only when a package arrives.
 """
 
 from __future__ import annotations
@@ -23,8 +24,6 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import caller_principal
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown
-from skep.manager.operations.core.step import Step, list_states
-from skep.manager.operations.upgrades.core import steps
 from skep.manager.orchestration.dispatcher.actor import Dispatcher
 from skep.manager.workloads.resources.core.find import find
 from skep.runtime.env import Stream, StreamHandler
@@ -47,6 +46,8 @@ class UpgradeProxy:
         return self.execs.leader.stream_handlers(METHOD, self._serve, self.execs.relay)
 
     async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
+        from skep.manager.operations.upgrades.core import steps
+
         request, store = codec.decode(ExecMessage, frame).upgrade, self.execs.store
         if request is None:
             raise CallError(Code.INVALID_ARGUMENT, "upgrade: a node and a package are required")
@@ -80,6 +81,9 @@ class UpgradeProxy:
     async def _start_installation(
         self, operation_id: str, node: Node, package: ReleasePackage
     ) -> None:
+        from skep.manager.operations.core.step import Step
+        from skep.manager.operations.upgrades.core import steps
+
         def write(tx: Transaction) -> None:
             if steps.find_recipient(tx, node, package.release, package.sha256) != operation_id:
                 raise failed_precondition("the upgrade has ended")
@@ -91,6 +95,9 @@ class UpgradeProxy:
             raise CallError(Code.UNAVAILABLE, f"the package was not installed: {error}") from None
 
     async def _fail(self, operation_id: str, node: Node, reason: str) -> None:
+        from skep.manager.operations.core.step import Step, list_states
+        from skep.manager.operations.upgrades.core import steps
+
         def write(tx: Transaction) -> None:
             for operation, upgrade in list_states(tx, Upgrade):
                 if (operation.id, upgrade.pending[0].id) == (operation_id, node.id):

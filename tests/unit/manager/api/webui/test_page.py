@@ -171,6 +171,7 @@ def test_manager_does_not_import_optional_features_at_startup() -> None:
         "aiohttp",
         "skep.manager.api.dockerapi.context",
         "skep.manager.controllers.sleep",
+        "skep.manager.operations.core.step",
     )
     assert subprocess.check_output(command, cwd=ROOT) == b"[]\n"
 
