@@ -56,7 +56,6 @@ from skep.netproxy.endpoint_watcher.actor import (
 )
 from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
 from skep.netproxy.ipc.adapters.client import SOCKET_PATH_LIMIT_BYTES
-from skep.netproxy.linux import malloc
 from skep.netproxy.linux.exchange import ExchangeRunner
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
@@ -66,7 +65,7 @@ from skep.netproxy.relay.adapters.plane import DNS_PORT, HIGH_DNS_PORT, RelayPla
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
 from skep.netproxy.router.adapters.server import RouterServer
 from skep.rpc.transport import GrpcTransport
-from skep.runtime import quarantine
+from skep.runtime import malloc, quarantine
 from skep.runtime.env import Env, Listener, Service, real_env
 from skep.runtime.memlock import lock_code
 from skep.runtime.processlog import configure_logging

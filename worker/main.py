@@ -45,7 +45,7 @@ from skep.identity.adapters.credentials import Credentials, check_identity_relea
 from skep.identity.adapters.tls import open_identity
 from skep.rpc.datagrams import UdpSockets
 from skep.rpc.transport import GrpcTransport
-from skep.runtime import quarantine
+from skep.runtime import malloc, quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.memlock import lock_code
@@ -162,6 +162,7 @@ def main() -> None:
     parser.add_argument("--launcher", default="", help="socket of skep-launcher")
     arguments = parser.parse_args()
     configure_logging()
+    malloc.configure()
     try:
         config = msgspec.json.decode(arguments.config.read_bytes(), type=ConfigFile)
         check_identity_release(Path(config.identity))

@@ -1,7 +1,8 @@
 """Makes the C library return large, temporary buffers to the kernel.
 
 By default, glibc raises its thresholds to fit the largest buffer that was ever freed; see
-mallopt(3). Each thread that has used libnftables or read a BPF map then retains several megabytes.
+mallopt(3). It also gives each thread its own heap, which then retains that much free memory: up to
+several megabytes after a thread has used libnftables or copied an image, for example.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8
 
 
 def configure() -> None:
-    """Set constant thresholds, and make all threads share one heap. Does nothing without glibc."""
+    """Set constant thresholds, and make all threads share one heap. Does nothing without glibc.
+
+    Call this before starting threads.
+    """
     if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
         for parameter in (_TRIM_THRESHOLD, _MMAP_THRESHOLD):
             mallopt(parameter, THRESHOLD_BYTES)
