@@ -44,7 +44,7 @@ class HeartbeatServer:
         if heartbeat.sender is Sender.SEEKER:
             if session_id is None:
                 self._handle_seeker(heartbeat, respond)
-            else:
+            elif session_id != heartbeat.session_id:
                 # A busy leader may open a session just after its worker has stopped waiting for it.
                 self._liveness.seeking(self._env.now(), heartbeat.node_id)
         elif session_id == heartbeat.session_id:

@@ -508,6 +508,21 @@ def test_worker_that_missed_its_registration_is_not_marked_down() -> None:
     with_setup(body)
 
 
+def test_worker_that_receives_nothing_in_its_session_is_marked_down() -> None:
+    async def body(setup: Setup) -> None:
+        setup.enable_datagrams()
+        setup.open(hello("w1"))
+        await asyncio.sleep(0.1)
+        session_id = setup.dispatcher.session_of(NodeId("w1"))
+        assert session_id is not None
+        for number in range(int(GRACE_S) + 1):
+            setup.dispatcher.receive_datagram(seeker_heartbeat(session_id, number), lambda _: None)
+            await asyncio.sleep(1.0)
+        assert setup.node("w1").state is NodeState.DOWN
+
+    with_setup(body)
+
+
 def test_waiting_worker_is_invited_without_another_heartbeat() -> None:
     async def body(setup: Setup) -> None:
         invitations = setup.enable_datagrams()._invitations
