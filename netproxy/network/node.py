@@ -185,18 +185,19 @@ class NodeNetwork:
             dns_result = await _outcome(self._apply_names())
             plane_result = await applying
             self.paths.set_snapshot(self._snapshot)
-            if isinstance(dns_result, Retryable):
-                raise dns_result
             if isinstance(plane_result, Retryable):
                 raise plane_result
-            dns_errors = (
-                node_error(f"names: {scope}: {reason}") for scope, reason in dns_result.items()
-            )
+            scopes = {} if isinstance(dns_result, Retryable) else dns_result
+            dns_errors = (node_error(f"names: {scope}: {why}") for scope, why in scopes.items())
             errors = tuple(
                 dict.fromkeys((*problems, *dns_errors, *plane_result, *self.checks.drift))
             )
             self.checks.record_applied(self._snapshot, has_errors=bool(errors))
-        return errors if self.on_applied is None else errors + await self.on_applied(snapshot)
+        # The router does not use DNS, so it must get the tasks either way.
+        errors += () if self.on_applied is None else await self.on_applied(snapshot)
+        if isinstance(dns_result, Retryable):
+            raise dns_result
+        return errors
 
     @property
     def own_entry(self) -> NodeEntry | None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from unittest import mock
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -655,6 +656,17 @@ def test_version_counts_as_applied_only_with_its_names(tmp_path: Path) -> None:
         process.server.error = None
         process.server.scope_errors = {"t9": "port 53 is taken"}
         assert await process.apply_services(DB, version=3) == ()
+
+    run(tmp_path, steps)
+
+
+def test_router_is_updated_although_dns_fails(tmp_path: Path) -> None:
+    async def steps(process: Process) -> None:
+        update = process.network.on_applied = AsyncMock(return_value=())
+        process.server.error = "no answer"
+        with pytest.raises(Retryable, match="no answer"):
+            await process.apply_services(DB, version=2)
+        assert [call.args[0].version for call in update.call_args_list] == [2]
 
     run(tmp_path, steps)
 
