@@ -95,7 +95,7 @@ def test_lifecycle_of_published_task_with_health_check() -> None:
             report to s1: t1 running #6
         1.05 the leader has stored batch 2
         60 the leader changes t1 (wanted shutdown)
-            drain t1 at 65
+            drain t1 at 67
             save at 60.025
         60.5 the leader says that t1 is drained
             drain t1 at 60.7

@@ -15,9 +15,9 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.worker.engine.protocol import ExistingTask
 
-# Netproxies apply a new version within a second, even after a reconnect. If the managers are
-# unreachable, a task must still stop within a reasonable time.
-DRAIN_DEADLINE_S = 5.0
+# A netproxy takes 6 s to leave a manager that has gone silent, and then a second to catch up. If
+# the managers are unreachable, a task must still stop within a reasonable time.
+DRAIN_DEADLINE_S = 7.0
 # Allows for in-flight requests and UDP replies, which are not tracked.
 DRAIN_WINDOW_S = 0.2
 # How often the connections of an idle task are checked again while it waits for the routers.

@@ -13,6 +13,7 @@ from skep.domain.messages.endpoints import EndpointChanges, LostNodes
 from skep.manager.orchestration.dispatcher.core import netproxies
 from skep.manager.orchestration.endpoints.core.feed import Audience, EndpointFeed
 from skep.manager.orchestration.endpoints.core.node_view import NodeNetworks, Scope
+from skep.worker.core import stopping
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -43,6 +44,10 @@ def _await_late_nodes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(netproxies, "LATE_S", math.inf)
 
 
+def _shorten(module: object, name: str) -> Callable[[pytest.MonkeyPatch], None]:
+    return lambda patch: patch.setattr(module, name, 5.0)
+
+
 def _ignore_removed_tasks(patch: pytest.MonkeyPatch) -> None:
     apply_to = EndpointChanges.apply_to
     patch.setattr(
@@ -57,9 +62,9 @@ def _ignore_returned_nodes(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-_EARLY = ("the drain ended early",)
+_EARLY, _IN_USE = ("the drain ended early",), ("signaled while in use",)
 AUDIENCES = {
-    name: Ablation(remove, "audiences", range(3), words)
+    name: Ablation(remove, "audiences", range(6), words)
     for name, remove, words in (
         ("only the audience is awaited", _await_everyone, ("outside the audience",)),
         ("routers are in the audience", _leave_out(is_routed=False), _EARLY),
@@ -67,6 +72,12 @@ AUDIENCES = {
         ("a late node does not block convergence", _await_late_nodes, ("not converged",)),
         ("a removed task leaves the node's view", _ignore_removed_tasks, ("services differ",)),
         ("a returned node leaves the lost nodes", _ignore_returned_nodes, ("lost nodes differ",)),
+        ("a task outlasts a hung manager", _shorten(stopping, "DRAIN_DEADLINE_S"), _IN_USE),
+        (
+            "the leader awaits a hung manager's nodes",
+            _shorten(netproxies, "SILENT_GRACE_S"),
+            _IN_USE,
+        ),
         ("former members are awaited", _forget_former_members, _EARLY),
     )
 }

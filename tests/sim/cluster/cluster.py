@@ -33,7 +33,7 @@ from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import OutcomeUnknown
 from skep.manager.server.node import ManagerNode
 from skep.runtime.env import Env
-from skep.worker.core.stopping import DRAIN_DEADLINE_S
+from skep.worker.core import stopping
 from skep.worker.core.task import TaskMachine
 from tests.sim.checkers.clients import ClientChecker
 from tests.sim.checkers.cluster import ClusterChecker
@@ -427,7 +427,7 @@ class SimCluster:
                 self._report_if_calm("signaled while in use", details)
             if routes and left and peer.connected_since + SETTLED_S < left.at:
                 # Whatever else fails, only the worker's deadline may end this drain.
-                is_due = now >= left.at + DRAIN_DEADLINE_S
+                is_due = now >= left.at + stopping.DRAIN_DEADLINE_S
                 if machine._is_drained or not is_due:
                     self.world.problem(f"violation: the drain ended early for {details}")
 

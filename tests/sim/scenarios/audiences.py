@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from skep.client import Cluster
+from skep.client import Cluster, connect
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.spec.service import (
     HttpRoute,
@@ -34,8 +34,8 @@ from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 DRAIN_S, STOP_AFTER_S = 8, 15
-# For a stop that awaits no slow node. It is less than the worker's deadline.
-PROMPT_S = DRAIN_DEADLINE_S - 1
+# For a stop that awaits no slow node. It is less than `DRAIN_DEADLINE_S`.
+PROMPT_S = 4.0
 
 
 def _spec(name: str, node: str, network: str) -> ServiceSpec:
@@ -68,8 +68,10 @@ async def audiences(world: World) -> None:
     for spec in (replace(ROUTER, task=placed), API, CALLER, SITE, PUBLIC, FENCED):
         await client.services.create(spec)
     await wait_for_services(cluster)
+    # Without requests, only the drain delays a stop.
     for worker in cluster.workers:
         worker.kernel.is_busy = lambda _: False
+        setattr(worker.requests, "are_cut", lambda *_: False)  # noqa: B010
 
     async with _frozen(cluster, outsider):
         # The outsider is then behind, but not on anything that the other services need.
@@ -79,6 +81,7 @@ async def audiences(world: World) -> None:
         await client.services.scale(SITE.name, 1)
     async with _frozen(cluster, outsider):
         await _stop_one(cluster, client, PUBLIC, "a slow node", DRAIN_DEADLINE_S + PROMPT_S)
+    await _freeze_follower(cluster)
     async with _frozen(cluster, router):
         await _stop_one(cluster, client, SITE, "a slow router", DRAIN_DEADLINE_S + 2 * DRAIN_S)
     async with _frozen(cluster, member):
@@ -117,6 +120,22 @@ async def _frozen(cluster: SimCluster, worker: Worker) -> AsyncIterator[None]:
     behavior.mean_apply_s = mean_apply_s
     network.resumed.set()
     await wait_for_services(cluster)
+
+
+async def _freeze_follower(cluster: SimCluster) -> None:
+    """Stop a task just after a manager has hung. Its netproxies need time to find another one."""
+    leader, world = cluster.leader(), cluster.world
+    assert leader is not None
+    followers = (node for node in cluster.up_managers() if node is not leader)
+    follower = max(followers, key=lambda node: len(node.endpoints.list_netproxies()))
+    client = connect([leader.address], env=world.node("deployer").boot())
+    await client.services.scale(PUBLIC.name, 2)
+    await wait_for_services(cluster)
+    world.nodes[follower.config.node_id].pause()
+    cluster.is_calm, was_calm = True, cluster.is_calm
+    await _stop_one(cluster, client, PUBLIC, "a hung manager", DRAIN_DEADLINE_S + PROMPT_S)
+    cluster.is_calm = was_calm
+    world.nodes[follower.config.node_id].resume()
 
 
 async def _stop_one(

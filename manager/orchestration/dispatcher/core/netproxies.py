@@ -16,8 +16,9 @@ from skep.domain.base import NodeId
 from skep.domain.messages.managers import AppliedVersion, EndpointProgress, NetproxyProgress
 from skep.domain.messages.netproxy_errors import NetproxyError
 
-# Netproxies that lose their manager connect to another one within a second or two.
-SILENT_GRACE_S = 6.0
+# A manager may go silent a second after its last report. Its netproxies notice that after 6 s, and
+# connect to another one within a second.
+SILENT_GRACE_S = 8.0
 # Managers report every second; a report expires after three missed ones.
 REPORT_VALID_S = 3.0
 # A netproxy normally applies a change within a second, and waits at most 5 s for its DNS server and
