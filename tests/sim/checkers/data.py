@@ -344,7 +344,7 @@ def _is_unverifiable(process: Process, mounted: Mounted) -> bool:
     has already failed the check for its predecessor's data.
     """
     checked = (row.path for row in process.assignment.host_paths)
-    return mounted.directory.is_mount_point and mounted.source not in checked
+    return mounted.directory.is_mount_point and mounted.mount.source not in checked
 
 
 def _is_single(spec: ServiceSpec) -> bool:
