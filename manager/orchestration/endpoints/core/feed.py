@@ -280,7 +280,8 @@ class EndpointFeed:
                 affected += (task.service_id for task in view.tasks_of_node(node_id))
         if len(self._down_nodes) != len(self.lost.node_ids):
             self.lost = LostNodes(node_ids=tuple(sorted(self._down_nodes)))
-            audience.is_everyone = True
+            # The next keepalive is soon enough for a return, and nodes often return in hundreds.
+            audience.is_everyone |= is_down
         return affected
 
     def _track_handover(self, view: View, service_id: ServiceId) -> list[ServiceId]:

@@ -68,6 +68,13 @@ def test_audience_is_the_nodes_that_receive_a_service_before_or_after_the_change
     assert manager.commit(on_node("n1", "t1", DesiredState.SHUTDOWN)) == only("n1")
 
 
+def test_loss_of_a_node_is_urgent_but_its_return_is_not() -> None:
+    manager, node = start(), node_at("n1", "10.0.0.1")
+    assert manager.commit(replace(node, state=NodeState.DOWN)).is_everyone
+    assert not manager.commit(node)
+    assert manager.feed.lost == LostNodes()
+
+
 def test_node_learns_nothing_about_changes_elsewhere() -> None:
     manager = start()
     version = manager.feed.version
