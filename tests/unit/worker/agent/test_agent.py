@@ -26,6 +26,7 @@ from skep.domain.tasktext import reveal
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env, Stream
 from skep.worker.agent.agent import Agent
+from skep.worker.core.stopping import DRAIN_DEADLINE_S
 from skep.worker.engine.protocol import NodeFacts
 from tests.sim.environment.world import SimNode, World, simulate
 from tests.unit.worker.fakes import (
@@ -261,7 +262,8 @@ def test_published_task_keeps_running_until_drained() -> None:
         await harness.m1.report_drained("t1")
         await harness.until_state("t1", TaskState.SHUTDOWN)
         assert harness.machine.running == {"t2"}
-        assert 3.0 < await harness.until_state("t2", TaskState.SHUTDOWN) < 5.0
+        waited_s = await harness.until_state("t2", TaskState.SHUTDOWN)
+        assert DRAIN_DEADLINE_S - 2.0 < waited_s < DRAIN_DEADLINE_S
 
     run_scenario(body)
 
