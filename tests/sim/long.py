@@ -212,6 +212,7 @@ SCENARIOS = {
     "judged-canaries": "tests.sim.scenarios.judged_canaries:judged_canaries",
     "everywhere": "tests.sim.scenarios.global_services:everywhere",
     "hostile": "tests.sim.scenarios.hostile:hostile",
+    "taken-name": "tests.sim.scenarios.hostile:taken_name",
     "leaks": "tests.sim.scenarios.leaks:leaks",
     "memberships": "tests.sim.scenarios.certificates:memberships",
     "stolen-root": "tests.sim.scenarios.stolen_root:stolen_root",

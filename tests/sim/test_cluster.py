@@ -215,6 +215,7 @@ STEPS = (
     "shrinking-backups",
     "displaced-backups",
     "audiences",
+    "taken-name",
     "callers",
     "judged-canaries",
     "canary-evidence",

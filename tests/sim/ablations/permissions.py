@@ -127,7 +127,7 @@ PERMISSIONS = {
         _skip_owner_checks, "hostile", range(2, 18), (OTHER_STACK, UNGRANTED)
     ),
     "a release changes only its own stack's services": Ablation(
-        _find_services_of_all_stacks, "hostile", range(6, 22), (OTHER_STACK, UNGRANTED)
+        _find_services_of_all_stacks, "taken-name", range(2), (UNGRANTED,)
     ),
     "a request cannot create the ownership that authorizes it": Ablation(
         _trust_new_rows, "leaks", range(2, 8), (NAME_CLAIMED, IN_TASK, IN_RESPONSE, UNGRANTED)

@@ -19,6 +19,7 @@ from skep.domain.base import replace
 from skep.domain.rows.objects import Config, Network, Secret, Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.users import AuditEntry, Quota, User
+from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import NetworkSpec, NetworkUse, Port, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
@@ -72,6 +73,30 @@ async def hostile(world: World) -> None:
         if (after := _describe_bank(read_tables())) != before:
             raise Violation(f"stack bank has changed: {sorted(before ^ after)}")
         _count_deferred(world, read_tables())
+
+
+async def taken_name(world: World) -> None:
+    """Give another stack's service the name of one that an admin's release is about to create.
+
+    The permission checks would stop a deployer's release first, but an admin may change any stack.
+    """
+    with errors_are_problems(world):
+        cluster = SimCluster(world, has_storage=True)
+        for worker in cluster.workers:
+            worker.host.behavior = TaskBehavior(mean_call_s=ENGINE_CALL_S)
+        client = await start_cluster(cluster)
+        services = (build_service("shop_db"), build_service("shop_web"))
+        order = (Dependency(service="shop_web", on="shop_db"),)
+        await client.stacks.deploy(StackSpec(name="shop", services=services, dependencies=order))
+        spec = build_service("shop_web", env=(("OWNER", "other"),))
+        other = await client.services.create(replace(spec, labels=((STACK_LABEL, "other"),)))
+        await world.eventually(
+            "the release ends", lambda: not _is_any_service_waiting(cluster), within_s=ATTACK_S
+        )
+        assert (await client.services.get(other.id)).service.spec == other.spec
+        (stack,) = (row for row in _read_newest_tables(cluster).all(Stack) if row.name == "shop")
+        assert stack.update is not None
+        assert "already exists outside this stack" in stack.update.message, stack.update
 
 
 def _read_newest_tables(cluster: SimCluster) -> Tables:
