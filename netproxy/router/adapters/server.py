@@ -413,6 +413,8 @@ async def _serve(
                 head = await reader.readuntil(b"\r\n\r\n")
             method, target, _ = head.decode("latin-1").split(" ", 2)
             content = await find(target.partition("?")[0])
+            if writer.is_closing():
+                return
             body = b"not found" if content is None else content
             status = "404 Not Found" if content is None else "200 OK"
             lines = (

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from skep.domain.base import NodeId, ServiceId, TaskId, pairs, replace
 from skep.domain.ingress import APPLIED_PATH, PING_PORT
@@ -24,7 +26,7 @@ from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.holding import HeldService, HolderPorts
 from skep.netproxy.core.probes import PathKey
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.router.adapters.server import RouterServer
+from skep.netproxy.router.adapters.server import RouterServer, _serve
 from skep.netproxy.router.core import pacing, series, services
 from skep.netproxy.router.core.pacing import Pacer
 from skep.netproxy.router.core.scrape import Scrape
@@ -321,3 +323,22 @@ def test_router_avoids_an_impaired_path_without_another_change(tmp_path: Path) -
             assert "10.0.0.1/32" not in router.listed
 
     run_scenario(scenario)
+
+
+def test_request_that_is_held_during_a_shutdown_ends_without_an_error() -> None:
+    """uvloop, unlike asyncio, raises RuntimeError for a write to a closed transport."""
+
+    async def scenario() -> None:
+        near, far = socket.socketpair()
+        with far:
+            far.sendall(b"GET /services HTTP/1.1\r\n\r\n")
+            reader, writer = await asyncio.open_unix_connection(sock=near)
+
+            async def shut_down(path: str) -> bytes:
+                writer.transport.abort()
+                await writer.wait_closed()
+                return b"[]"
+
+            await _serve(reader, writer, shut_down)
+
+    uvloop.run(scenario())
