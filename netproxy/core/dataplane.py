@@ -42,9 +42,8 @@ class Paths(Protocol):
 class Departures(Protocol):
     """The addresses of tasks that are gone, which must survive a restart until they are handled."""
 
-    @property
-    def pending(self) -> tuple[Attachment, ...]:
-        """The addresses that may still have connections."""
+    def list_pending(self, snapshot: ClusterSnapshot) -> tuple[Attachment, ...]:
+        """Return the addresses to save with a snapshot, which may not have been applied yet."""
 
     def add(self, addresses: Iterable[Attachment]) -> None:
         """Queue addresses that tasks have left."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
 from dataclasses import dataclass, field
 
 from skep.api import codec
@@ -93,6 +92,13 @@ class ActivityChanged:
     """`Progress.activity` has changed."""
 
 
+@dataclass(frozen=True, slots=True)
+class ApplyFinished:
+    """The task that applies a snapshot has returned or failed."""
+
+    task: asyncio.Task[endpoints.PlaneApplied]
+
+
 Message = (
     StreamOpened
     | FrameReceived
@@ -101,6 +107,7 @@ Message = (
     | RetryReached
     | RootDropped
     | ActivityChanged
+    | ApplyFinished
 )
 
 
@@ -170,6 +177,8 @@ class EndpointWatcher(Actor[Message]):
         self._retry: asyncio.Task[None] | None = None
         self._saver: asyncio.Task[None] | None = None
         self._diagnosis: asyncio.Task[None] | None = None
+        self._applier: asyncio.Task[endpoints.PlaneApplied] | None = None
+        self._notifier: asyncio.Task[None] | None = None
 
     async def started(self) -> None:
         """Apply the saved endpoints, then connect to a manager."""
@@ -185,6 +194,8 @@ class EndpointWatcher(Actor[Message]):
                         saved.version, saved.services, saved.nodes, saved.networks
                     )
                 )
+                if self._applier is not None:
+                    await self._finish_apply(self._applier)
             except Exception as error:
                 # A corrupt file may still decode. Quarantine it so that the restart skips it.
                 self.env.disk.quarantine_file(STATE_FILE, repr(error))
@@ -195,7 +206,7 @@ class EndpointWatcher(Actor[Message]):
         """Cancel this actor's background tasks, leaving the data plane unchanged."""
         self._progress.is_connected = False
         tasks = (self._receiver, self._sender, self._deadline, self._retry, self._saver)
-        for task in (*tasks, self._diagnosis):
+        for task in (*tasks, self._diagnosis, self._applier, self._notifier):
             if task is not None:
                 task.cancel()
         if self._save_requested.is_set():
@@ -218,6 +229,9 @@ class EndpointWatcher(Actor[Message]):
                 await self._step_selector(selector.DeadlineReached(now))
             case RetryReached():
                 await self._step_table(message)
+            case ApplyFinished(task):
+                if task is self._applier:
+                    await self._finish_apply(task)
             case RootDropped():
                 reason = "the root certificate was replaced"
                 number = self._selector.number
@@ -247,16 +261,15 @@ class EndpointWatcher(Actor[Message]):
                     self._deadline = self._schedule(self._deadline, at, DeadlineReached())
 
     async def _step_table(self, event: endpoints.Event) -> None:
-        effects = deque(self._table.step(event))
-        while effects:
-            match effects.popleft():
+        for effect in self._table.step(event):
+            match effect:
                 case endpoints.SendFollow(version):
                     self._send(NetproxyMessage(follow=self._follow_request(version)))
                 case endpoints.SendApplied(version, errors, plane):
                     applied = NetproxyApplied(version=version, errors=errors, plane_version=plane)
                     self._send(NetproxyMessage(applied=applied))
                 case endpoints.Apply(snapshot):
-                    effects.extend(self._table.step(await self._apply(snapshot)))
+                    self._start_apply(snapshot)
                 case endpoints.Save():
                     self._save_requested.set()
                 case endpoints.SetRetry(at):
@@ -269,6 +282,25 @@ class EndpointWatcher(Actor[Message]):
         if self._outbox is not None and self._network.paths.report != self._reported_paths:
             self._reported_paths = self._network.paths.report
             self._send(NetproxyMessage(paths=self._reported_paths))
+
+    def _start_apply(self, snapshot: ClusterSnapshot) -> None:
+        """Apply a snapshot in the background, so that the frames that arrive meanwhile are merged.
+
+        A stuck router or DNS server makes each apply slow. If each frame needed its own, the data
+        plane would fall behind by more than the drain's limit.
+        """
+        task = self._applier = self.env.spawn("netproxy-apply", self._apply(snapshot))
+
+        async def notify() -> None:
+            await asyncio.wait([task])
+            await self.mailbox.put(ApplyFinished(task))
+
+        self._notifier = self.env.spawn("netproxy-applied", notify())
+
+    async def _finish_apply(self, task: asyncio.Task[endpoints.PlaneApplied]) -> None:
+        event = await task
+        self._applier = None
+        await self._step_table(event)
 
     async def _apply(self, snapshot: ClusterSnapshot) -> endpoints.PlaneApplied:
         is_applied = True
@@ -436,7 +468,7 @@ class EndpointWatcher(Actor[Message]):
             networks=tuple(snapshot.networks.values()),
             managers=self._managers.reported,
             position=self._table.position,
-            departed=self._network.departures.pending,
+            departed=self._network.departures.list_pending(snapshot),
             has_readiness=not self._table.needs_full_sync,
         )
         try:

@@ -55,10 +55,10 @@ class DepartureWatcher:
         self._attempts: Counter[Attachment] = Counter()
         self._has_work = asyncio.Event()
 
-    @property
-    def pending(self) -> tuple[Attachment, ...]:
-        """The addresses that have not been handled yet. They are saved with the endpoints."""
-        return (*self._current, *self._queued)
+    def list_pending(self, snapshot: ClusterSnapshot) -> tuple[Attachment, ...]:
+        """Return the addresses that have not been handled, and that a later snapshot will add."""
+        upcoming = departures.find_departed(self._snapshot.services, snapshot.services)
+        return (*self._current, *self._queued, *upcoming)
 
     def add(self, addresses: Iterable[Attachment]) -> None:
         """Queue addresses that tasks have left."""

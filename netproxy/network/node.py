@@ -154,7 +154,6 @@ class NodeNetwork:
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
         """Apply a snapshot to the data plane and DNS, with the guarantees of `Dataplane.apply`."""
-        # This precedes any wait, so that the snapshot is never saved without its departures.
         self.departures.set_snapshot(snapshot)
         async with self._lock:
             self._received_networks = snapshot.networks

@@ -145,7 +145,7 @@ class EndpointTable:
         self._nodes: DeltaMap[NodeId, NodeEntry] = DeltaMap()
         self._networks: DeltaMap[NetworkId, NetworkEntry] = DeltaMap()
         self._applying: int | None = None
-        self._is_dirty = False  # `held` differs from what the data plane was last given
+        self._is_dirty = False  # another apply is due after the current one
         self._has_started = False  # at least one apply has been issued
         self._is_behind = False  # the last apply failed, or left out the router
         self._plane_version = self._requested_version = 0
@@ -178,7 +178,7 @@ class EndpointTable:
             case PlaneApplied():
                 return self._on_applied(event)
             case RetryReached():
-                return self._apply() if self._applying is None else []
+                return self._request_apply()
 
     def _on_opened(self) -> list[Effect]:
         self._disconnect()
@@ -268,9 +268,7 @@ class EndpointTable:
         is_changed = self._merge(frames)
         self.held = ClusterSnapshot(version, self._services, self._nodes, self._networks)
         if is_changed or not self._has_started:
-            self._is_dirty = True
-            applied: list[Effect] = self._apply() if self._applying is None else []
-            return [*applied, Save()]
+            return [*self._request_apply(), Save()]
         if self._applying is None and not self._is_behind:
             self.applied_version = version
         return [] if frames[-1].is_keepalive else self._acknowledge()
@@ -295,6 +293,11 @@ class EndpointTable:
         self._networks = self._networks.with_changes(networks)
         return any(map(is_not, before, (self._services, self._nodes, self._networks)))
 
+    def _request_apply(self) -> list[Effect]:
+        """Apply `held` now, or after the apply that is in progress."""
+        self._is_dirty = True
+        return self._apply() if self._applying is None else []
+
     def _apply(self) -> list[Effect]:
         assert self._applying is None
         self._has_started = True
@@ -308,6 +311,8 @@ class EndpointTable:
         self._is_behind = event.is_router_paused or not event.is_applied
         # Also acknowledge any empty updates that arrived in the meantime.
         version = event.version if self._is_dirty else self.held.version
+        if version > self.held.version:
+            version = 0  # A restored cluster has replaced the state during the apply.
         if not self._is_behind:
             self.applied_version, self._plane_version = version, 0
         elif event.is_applied:
@@ -337,7 +342,6 @@ class EndpointTable:
         assert not self._is_dirty or self._applying is not None, (
             "pending change is not being applied"
         )
-        assert self._applying is None or self._applying <= self.held.version
         assert self._partial_bytes <= UPDATE_LIMIT_BYTES
         assert self._is_connected or not self._partial
 

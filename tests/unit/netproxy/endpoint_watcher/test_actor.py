@@ -11,6 +11,7 @@ from skep.domain.messages.endpoints import EndpointUpdate, NetproxyApplied
 from skep.domain.messages.netproxy_errors import (
     NetproxyError,
 )
+from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.endpoint_watcher.actor import RootDropped
 from skep.netproxy.endpoint_watcher.core.selector import SILENCE_LIMIT_S
 from skep.netproxy.endpoint_watcher.saved import STATE_FILE, SavedState
@@ -60,6 +61,30 @@ def test_version_is_acknowledged_once_applied(loop: str) -> None:
             await conversation.send(EndpointUpdate(from_version=5, version=8))
             await conversation.wait_for_ack(8)
             await task.stop()
+
+    run(loop, scenario())
+
+
+@pytest.mark.slow
+def test_frames_that_arrive_during_a_slow_apply_are_applied_together(loop: str) -> None:
+    async def scenario() -> None:
+        async with cluster("a") as (manager, [a]):
+            conversation = await manager.wait_for_watcher("a")
+            apply, resumed, versions = a.plane.apply, asyncio.Event(), list[int]()
+
+            async def stuck(snapshot: ClusterSnapshot) -> tuple[NetproxyError, ...]:
+                versions.append(snapshot.version)
+                await resumed.wait()
+                return await apply(snapshot)
+
+            a.plane.apply = stuck  # type: ignore[method-assign]
+            for version in range(5, 10):
+                row = replace(service(), name=f"web{version}")
+                await conversation.send(full_snapshot(version, row, nodes=(a,)))
+            await eventually(lambda: a.progress.held_version == 9)
+            resumed.set()
+            await conversation.wait_for_ack(9)
+            assert versions == [5, 9]
 
     run(loop, scenario())
 

@@ -336,6 +336,22 @@ def test_lagging_manager_is_rejected_at_first_and_accepted_later() -> None:
     assert driver(PlaneApplied(late, 5)) == [SendApplied(5)]
 
 
+def test_version_from_before_a_restore_is_not_acknowledged() -> None:
+    driver = connected_driver(web("t1"), version=7)
+    driver(received(full_update(5, web("t0"))))
+    driver(StreamOpened())
+    assert driver(RetryReached()) == [apply(7, web("t1"))]
+    assert driver(received(full_update(5, web("t0")), now=BEHIND_LIMIT_S)) == [Save()]
+    assert driver(PlaneApplied(BEHIND_LIMIT_S, 7)) == [apply(5, web("t0"))]
+
+
+def test_retry_during_an_apply_is_not_lost() -> None:
+    driver = connected_driver(web("t1"), version=7)
+    driver(received(incremental_update(7, 8, web("t2"))))
+    assert driver(RetryReached()) == []
+    assert driver(PlaneApplied(0.0, 8)) == [SendApplied(8), apply(8, web("t2"))]
+
+
 def test_up_to_date_manager_resets_the_lag_check() -> None:
     driver = connected_driver(web("t1"), version=7)
     driver(received(full_update(5), now=100.0))

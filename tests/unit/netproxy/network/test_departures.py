@@ -76,6 +76,16 @@ def test_unreachable_successors_do_not_hold_up_other_addresses() -> None:
     check_reset(successors=PROBED_LIMIT)
 
 
+def test_departures_of_a_snapshot_are_saved_before_it_is_applied() -> None:
+    async def run(env: Env) -> None:
+        watcher = DepartureWatcher(env, Mock(), lambda _: 0, asyncio.Lock())
+        serving = replace(WEB, endpoints=(task("gone", N2, app=GONE.address),))
+        watcher.set_snapshot(ClusterSnapshot(1, {WEB.service_id: serving}))
+        assert watcher.list_pending(ClusterSnapshot(2)) == (GONE,)
+
+    in_simulation(run)
+
+
 def test_unmounted_namespace_has_no_connections(tmp_path: Path) -> None:
     (tmp_path / "task").touch()
     assert list_open(str(tmp_path / "task"), {GONE.address: GONE}) == []
