@@ -167,6 +167,7 @@ class EndpointWatcher(Actor[Message]):
         self._outbox: Mailbox[NetproxyMessage] | None = None
         self._has_leader = False
         self._router_files, self._lost = RouterFiles(), LostNodes()
+        self._files_version: int | None = None
         self._reported_paths = PathReport()
         self._reported_activity, self._activity_due_at = ActivityReport(), 0.0
         self._save_requested = asyncio.Event()
@@ -301,6 +302,15 @@ class EndpointWatcher(Actor[Message]):
         event = await task
         self._applier = None
         await self._step_table(event)
+        self._deliver_router_files(event.version)
+
+    def _deliver_router_files(self, applied_version: int) -> None:
+        """Pass on the router's files, but only after the routes that preceded them."""
+        if self._files_version is None:
+            return
+        if self._applier is None or applied_version >= self._files_version:
+            self._files_version = None
+            self._network.route(self._router_files)
 
     async def _apply(self, snapshot: ClusterSnapshot) -> endpoints.PlaneApplied:
         is_applied = True
@@ -411,7 +421,8 @@ class EndpointWatcher(Actor[Message]):
             self._save_requested.set()
         elif update.router is not None:
             self._router_files = update.router.apply_to(self._router_files)
-            self._network.route(self._router_files)
+            self._files_version = update.version
+            self._deliver_router_files(0)
         elif update.lost is not None:
             self._lost = update.lost.apply_to(self._lost)
             self._network.set_lost_nodes(self._lost.node_ids)

@@ -87,7 +87,9 @@ ABLATIONS = {
     "resets for tasks that are gone": _ablate(
         departures, "find_departed", lambda *_: (), "idle clients notice", _POWER
     ),
-    "saved departures": _ablate(DepartureWatcher, "pending", (), "idle clients notice", _POWER),
+    "saved departures": _ablate(
+        DepartureWatcher, "list_pending", lambda *_: (), "idle clients notice", _POWER
+    ),
     "a successor keeps its connections": _ablate(
         departures, "decide", _reset_if_silent, "although its task runs", _POWER
     ),

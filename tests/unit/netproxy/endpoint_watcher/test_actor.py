@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from skep.domain.base import decoder, encode, replace
-from skep.domain.messages.endpoints import EndpointUpdate, NetproxyApplied
+from skep.domain.messages.endpoints import EndpointUpdate, NetproxyApplied, RouterFiles
 from skep.domain.messages.netproxy_errors import (
     NetproxyError,
 )
@@ -66,7 +66,7 @@ def test_version_is_acknowledged_once_applied(loop: str) -> None:
 
 
 @pytest.mark.slow
-def test_frames_that_arrive_during_a_slow_apply_are_applied_together(loop: str) -> None:
+def test_frames_during_a_slow_apply_are_merged_and_keep_their_order(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             conversation = await manager.wait_for_watcher("a")
@@ -78,13 +78,17 @@ def test_frames_that_arrive_during_a_slow_apply_are_applied_together(loop: str) 
                 return await apply(snapshot)
 
             a.plane.apply = stuck  # type: ignore[method-assign]
+            a.route = lambda files: versions.append(0)  # type: ignore[method-assign]
             for version in range(5, 10):
                 row = replace(service(), name=f"web{version}")
                 await conversation.send(full_snapshot(version, row, nodes=(a,)))
+                if version == 7:
+                    files = EndpointUpdate(from_version=7, version=7, router=RouterFiles())
+                    await conversation.send(files)
             await eventually(lambda: a.progress.held_version == 9)
             resumed.set()
             await conversation.wait_for_ack(9)
-            assert versions == [5, 9]
+            assert versions == [5, 9, 0]
 
     run(loop, scenario())
 

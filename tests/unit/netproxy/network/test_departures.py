@@ -79,7 +79,9 @@ def test_unreachable_successors_do_not_hold_up_other_addresses() -> None:
 def test_departures_of_a_snapshot_are_saved_before_it_is_applied() -> None:
     async def run(env: Env) -> None:
         watcher = DepartureWatcher(env, Mock(), lambda _: 0, asyncio.Lock())
-        serving = replace(WEB, endpoints=(task("gone", N2, app=GONE.address),))
+        serving = replace(
+            WEB, endpoints=(task("gone", N2, app=GONE.address),), inactive_endpoints=()
+        )
         watcher.set_snapshot(ClusterSnapshot(1, {WEB.service_id: serving}))
         assert watcher.list_pending(ClusterSnapshot(2)) == (GONE,)
 
