@@ -200,7 +200,7 @@ DATA = {
         _discard_anonymous_volumes,
         partial(replace_safely, way="scale down and up"),
         # With most seeds, the replacement starts empty but the old volume is not deleted.
-        (7,),
+        (0,),
         (LAST_COPY,),
     ),
     "a reader waits for the disk that another service writes to": Ablation(
