@@ -21,7 +21,7 @@ from tests.compose.cluster import Cluster, Project, install
 from tests.support import baseline, exposure, netns
 from tests.support.dockerd import busybox_files
 from tests.support.exposure import Port, parse_ports
-from tests.support.gitea import Gitea, Repository, gitea
+from tests.support.gitea import Gitea, Repository, gitea, install_gitea
 from tests.support.images import image_of
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.registry import Registry, served
@@ -195,6 +195,7 @@ class Site:
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("machines")
     print(f"the machines' logs are in {directory}")
+    install_gitea()
     with create_machines(directory, 5, netns.PUBLIC) as machines, contextlib.ExitStack() as stack:
         client = machines[-1]
         git = client.call(stack.enter_context, gitea(directory / "gitea", client.address))

@@ -96,6 +96,11 @@ def generate_ssh_key() -> tuple[str, str]:
     return private.decode(), public.decode()
 
 
+def install_gitea() -> Path:
+    """Return the directory of Gitea's executable. The first call needs the host's network."""
+    return conda.install("gitea", "1.25") / "bin"
+
+
 class Gitea:
     """A Gitea server with its data and log in `root`."""
 
@@ -108,7 +113,7 @@ class Gitea:
         self.ca_certificate = self.ca_file.read_text()
         self.host_key = self.replace_host_key()
         self._tls = ssl.create_default_context(cafile=self.ca_file)
-        self._bin = conda.install("gitea", "1.25") / "bin"
+        self._bin = install_gitea()
         self.environ = {"PATH": f"{self._bin}:{os.defpath}", "HOME": str(root)}
         """The environment for Gitea and git."""
         self._numbers = itertools.count(1)
