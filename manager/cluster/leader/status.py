@@ -152,8 +152,10 @@ class StatusReporter(Actor[Hashable]):
         if (dispatcher := self._leader.dispatcher) is None:
             raise failed_precondition("this manager is not the leader")
         self._feature_levels[report.node_id] = report.feature_level
-        self._leader.releases[report.node_id] = report.release
         self._leader.lego_missing[report.node_id] = report.is_lego_missing
         response = self._process(dispatcher, report)
+        # An upgrade completes when the release is recorded, and deploys must work from then on.
+        await self._raise_feature_level()
+        self._leader.releases[report.node_id] = report.release
         await dispatcher.manager_reported(report.node_id)
         return codec.encode(response)

@@ -17,6 +17,7 @@ from skep.errors import CallError
 from skep.manager.cluster.leader.client import LeaderClient
 from skep.manager.cluster.leader.status import METHOD, StatusReporter
 from skep.manager.database.store.core.authors import act_for
+from skep.manager.database.store.core.features import is_upgraded
 from skep.manager.database.store.core.snapshot import Loader
 from skep.manager.database.store.core.transaction import Transaction
 from skep.manager.database.store.store import Store
@@ -63,6 +64,7 @@ def test_deploys_and_the_new_form_wait_for_all_managers() -> None:
             assert all(stack.unconverted for stack in store.tables.all(Stack))
             report = ManagerReport(node_id=NodeId(name), applied_version=0, feature_level=level)
             await reporter.handlers()[METHOD](codec.encode(report))
+            assert is_upgraded(store.tables) == ((name, level) == ("m3", 2))
             await reporter.handle("report")
         assert [stack.unconverted for stack in store.tables.all(Stack)] == [b""]
         await store.update(deploy)
