@@ -349,7 +349,7 @@ ABLATIONS = {
     "plan in transaction": Ablation(
         _plan_in_transaction,
         "calm",
-        range(80, 100),
+        range(70, 80),
         # A stale plan may stop a task for a successor that another revision has made outdated.
         ("AssertionError", "does not match revision", "successor is not ready to start"),
     ),
