@@ -329,7 +329,7 @@ class Stacks(StackLifecycle):
                 set.
             build: If false, use the last pushed images, like `skep up --no-build`.
             message: Describes the release in the stack's history, which also records the Git commit
-                of the first file's directory.
+                of the first file's directory. Defaults to that commit's subject.
             keep_images: Use the images that the services are running instead of those specified.
             choices: Which version of a file in a writable mount wins; see `deploy`.
             accept_new_storage: Confirm that other storage takes the place of a service's data.
@@ -376,7 +376,7 @@ class Stacks(StackLifecycle):
                 accept_new_storage=accept_new_storage,
                 accept_public_ports=accept_public_ports,
                 preview=preview_spec,
-                message=message,
+                message=message or checkout.subject,
                 git_commit=checkout.commit,
                 is_dirty=checkout.is_dirty,
                 all_errors=True,

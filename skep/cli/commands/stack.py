@@ -205,7 +205,7 @@ async def deploy_and_wait(
         no_recreate=options.no_recreate,
         up=selection.describe_up(spec, options),
         all_errors=True,
-        message=options.message,
+        message=options.message or checkout.subject,
         git_commit=checkout.commit,
         is_dirty=checkout.is_dirty,
         working_copy="" if sources is None else working_copy.identify(sources),

@@ -33,6 +33,8 @@ class Checkout(Record, frozen=True):
     """The ID of the checked-out commit, or "" if it is unknown."""
     is_dirty: bool = False
     """Whether the directory has uncommitted changes or untracked files that are not ignored."""
+    subject: str = ""
+    """The first line of the commit's message."""
 
 
 NO_CHECKOUT = Checkout()
@@ -81,7 +83,10 @@ def read_checkout(stack_file: str) -> Checkout:
     if status is None or (match := _COMMIT.search(status)) is None:
         return NO_CHECKOUT
     is_dirty = any(not line.startswith(b"#") for line in status.splitlines())
-    return Checkout(match[1].decode(), is_dirty)
+    # Unlike `git log`, this never runs a program to verify a signature.
+    commit = _run_git(directory, (), "cat-file", "commit", match[1].decode()) or b""
+    subject = commit.partition(b"\n\n")[2].lstrip().partition(b"\n")[0]
+    return Checkout(match[1].decode(), is_dirty, subject.decode(errors="replace"))
 
 
 def count_missing_commits(stack_file: str, commit: str) -> int | None:

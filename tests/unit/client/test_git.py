@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from skep.client.adapters.git import Checkout, read_checkout
-
-
-def git(directory: Path, *arguments: str) -> str:
-    identity = ("-c", "user.name=Anna", "-c", "user.email=anna@example.com")
-    command = ["git", "-C", str(directory), *identity, *arguments]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+from tests.support.git import git
 
 
 @pytest.fixture
@@ -26,16 +20,16 @@ def file(tmp_path: Path) -> Path:
     git(tmp_path, "init")
     assert read_checkout(str(path)) == Checkout()
     git(tmp_path, "add", ".")
-    git(tmp_path, "commit", "-m", "Add the shop")
+    git(tmp_path, "commit", "-m", "Add the shop\n\nIt has one service.")
     return path
 
 
 def test_only_changes_in_the_project_directory_make_it_dirty(tmp_path: Path, file: Path) -> None:
     commit = git(tmp_path, "rev-parse", "HEAD")
     (tmp_path / "notes.txt").touch()
-    assert read_checkout(str(file)) == Checkout(commit, is_dirty=False)
+    assert read_checkout(str(file)) == Checkout(commit, False, "Add the shop")
     file.with_name("app.py").touch()
-    assert read_checkout(str(file)) == Checkout(commit, is_dirty=True)
+    assert read_checkout(str(file)) == Checkout(commit, True, "Add the shop")
 
 
 def test_commit_is_unknown_without_git(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,5 +45,6 @@ def test_configured_commands_are_not_run(tmp_path: Path, file: Path, key: str) -
     git(tmp_path, "config", key, f"touch {marker}; cat </dev/null")
     git(tmp_path, "config", "filter.mark.required", "true")
     os.utime(file, (0, 0))
-    assert read_checkout(str(file)) == Checkout(git(tmp_path, "rev-parse", "HEAD"))
+    commit = git(tmp_path, "rev-parse", "HEAD")
+    assert read_checkout(str(file)) == Checkout(commit, False, "Add the shop")
     assert not marker.exists()
