@@ -13,6 +13,7 @@ import gc
 import logging
 import os
 import platform
+import shutil
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -470,6 +471,7 @@ def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
         arch=platform.machine(),
         cpu_nano=len(os.sched_getaffinity(0)) * SECOND_NS,
         memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
+        disk_bytes=shutil.disk_usage(config.tasks_dir).total,
         engines=(PROCESS,),
         attributes=(
             (RELEASE_ATTRIBUTE, __version__),

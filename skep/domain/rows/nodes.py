@@ -151,6 +151,8 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     """
     inventory: DeviceInventory = DeviceInventory()
     """The node's devices."""
+    disk_bytes: int = 0
+    """The size of the file system that holds task data, or 0 if it is unknown."""
 
     @property
     def ip_address(self) -> str:

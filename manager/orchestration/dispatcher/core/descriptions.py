@@ -51,6 +51,7 @@ def sanitize_description(reported: NodeDescription) -> NodeDescription:
         "engines": tuple(filter(_word, reported.engines)),
         "cpu_nano": _resource(reported.cpu_nano),
         "memory_bytes": _resource(reported.memory_bytes),
+        "disk_bytes": _resource(reported.disk_bytes),
         "mesh": _location(reported.mesh),
         "inventory": _inventory(reported.inventory),
     }

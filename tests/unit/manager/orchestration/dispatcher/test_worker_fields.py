@@ -112,7 +112,7 @@ FIELDS: dict[str, dict[Rule, str]] = {
     },
     "NodeDescription": {
         DERIVED: "hostname",
-        VALIDATED: "address os arch cpu_nano memory_bytes engines plane",
+        VALIDATED: "address os arch cpu_nano memory_bytes disk_bytes engines plane",
         # Structured attributes, such as ports and keys, are validated by their parser.
         BOUNDED: "attributes disk_problem disk_warning",
         SCALAR: "is_engine_disk_full",
