@@ -135,7 +135,7 @@ SUITES: Mapping[str, Suite] = {
     "browser": Suite(
         "the web UI in Chromium",
         ("browser",),
-        tools=("chromedriver", "img2webp", "restic"),
+        tools=("chromedriver", "img2webp", "restic", "docker-registry"),
         needs_root=False,
     ),
     "clients": Suite("Docker's tools and a Node.js client against Skep", ("clients",)),

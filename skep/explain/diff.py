@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from skep.domain.base import replace
-from skep.domain.confidential import find_placeholder
+from skep.domain.confidential import REDACTED, conceal, find_placeholder
 from skep.domain.options.affinity import format_rules
 from skep.domain.options.hooks import STEPS
 from skep.domain.options.items import CONFIGS, NETWORKS
@@ -65,6 +65,21 @@ def changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
         Change(field=name, old=before.get(name), new=after.get(name))
         for name in names
         if before.get(name) != after.get(name)
+    ]
+
+
+def conceal_changes(
+    field_changes: Sequence[Change], old: ServiceSpec, new: ServiceSpec
+) -> list[Change]:
+    """Return the changes between two specs with placeholders for their confidential values."""
+    before, after = dict(_fields(conceal(old))), dict(_fields(conceal(new)))
+    return [
+        Change(
+            field=change.field,
+            old=change.old and before.get(change.field, REDACTED),
+            new=change.new and after.get(change.field, REDACTED),
+        )
+        for change in field_changes
     ]
 
 

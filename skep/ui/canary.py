@@ -18,7 +18,6 @@ from skep.ui.calls import (
     require_str,
 )
 from skep.ui.core import comparison
-from skep.ui.offers import Offer
 
 # A longer release is read at a coarser step, and only its last hour.
 _SHORT_RANGE_S, _LONG_RANGE_S, _LONG_STEP_S = 600, 3600, 30
@@ -44,7 +43,6 @@ async def compare(cluster: Cluster, params: Params) -> dict[str, object]:
         comparison.build_side(service, revision, history, averages)
         for revision in (canary.revision, canary.stable_revision)
     )
-    offers = [Offer("Promote", "promote", {"ref": name}, service=name)] * canary.phase.is_undecided
     return {
         "title": "Blue-green release" if service.spec.canary.is_blue_green else "Canary release",
         "progress": describe_release(service).partition("; paused: ")[0],
@@ -56,7 +54,6 @@ async def compare(cluster: Cluster, params: Params) -> dict[str, object]:
         "has_more_errors": comparison.has_more_errors(new, stable),
         "sides": (new, stable),
         "span": span_s,
-        "offers": [*offers, Offer("Abort", "abort", {"ref": name}, service=name)],
     }
 
 

@@ -2,52 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 
 import msgspec
 
 from skep.client import Cluster
 from skep.domain.base import Struct, replace
+from skep.domain.confidential import conceal
 from skep.domain.members import find_leader
-from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.messages.control import ServiceUrl, StackStatus, StackView
+from skep.domain.rows.objects import Revision, Task
+from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.updates import UpdateState
 from skep.domain.rows.users import Permissions
 from skep.explain import diff as differ
 from skep.explain import following, releases
-from skep.explain.advice import Action
-from skep.explain.canary import describe_progress
 from skep.explain.changelog import Release, describe_revisions, list_releases
 from skep.explain.conditions import describe_status
 from skep.explain.jobs import diagnose
 from skep.explain.services import Finding
-from skep.ui import lifecycle, stacks
+from skep.explain.stack_diagnosis import StackDiagnosis
+from skep.explain.stacks import waiting_reasons
+from skep.ui import lifecycle, rollouts, stacks
 from skep.ui.accounts import compute
 from skep.ui.calls import BadRequest, Params, Read, optional_int, require_str
 from skep.ui.core import viewmodels
+from skep.ui.diagnosis import (
+    Alert,
+    Remedies,
+    describe_failure,
+    describe_node_loss,
+    is_routine,
+    without_repeats,
+)
 from skep.ui.offers import Offer
-from skep.ui.services import offer_changes, offer_edit
-from skep.ui.volumes import find_recovery_path
+from skep.ui.services import offer_changes
 
 # Maximum number of tasks listed for a service, including terminal tasks.
 MAX_TASKS = 200
-
-LABELS: Mapping[str, str] = {
-    "abort": "Abort",
-    "availability": "Activate",
-    "edit": "Edit",
-    "label": "Label",
-    "promote": "Promote",
-    "recover-service": "Recover",
-    "restart": "Restart task",
-    "restart-service": "Restart",
-    "resume": "Resume update",
-    "rollback": "Roll back",
-    "rollback-stack": "Roll back",
-    "run-job": "Run now",
-}
-"""The button's text for each change that advice can suggest."""
-
-LINKS = ("logs", "usage")
 
 
 class TaskDetails(Struct, frozen=True, kw_only=True):
@@ -80,7 +72,6 @@ class RevisionDetails(Struct, frozen=True, kw_only=True):
     image: str
     what: str
     """Summary of the revision's changes or origin."""
-    is_present: bool = False
     can_return: bool = False
     """Whether the revision can be restored."""
     offers: tuple[Offer, ...] = ()
@@ -88,9 +79,10 @@ class RevisionDetails(Struct, frozen=True, kw_only=True):
     """Whether a service's revision has a retained predecessor."""
     outcome: str = ""
     author: str = ""
-    """This and the following fields are set only for a stack's revisions."""
-    commit: str = ""
     message: str = ""
+    commit: str = ""
+    """This and the following fields are set only for a stack's revisions."""
+    is_dirty: bool = False
     failure: str = ""
 
 
@@ -104,12 +96,20 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     can_read_logs: bool
     offers: tuple[Offer, ...]
     job: dict[str, object] | None
-    findings: list[dict[str, object]]
+    rollout: rollouts.Rollout | None
+    alert: Alert | None
+    """Absent unless something is wrong or slow."""
+    last_release: int
+    """The revision that an alert about a release refers to."""
+    findings: tuple[Finding, ...]
+    """The whole diagnosis, which is shown on request."""
     tasks: tuple[TaskDetails, ...]
     revisions: tuple[RevisionDetails, ...]
     spec: dict[str, object]
+    """Without confidential values."""
     settings: str
     """The service's spec in stack file format."""
+    masked_settings: str
     autoscaling: tuple[str, ...] = ()
     """See `Diagnosis.autoscaling`."""
 
@@ -127,26 +127,38 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
     )
     leader = find_leader(inputs.tasks)
     remedies = Remedies(cluster, {service.name: service}, service_id=service.id)
-    revisions = await compute(_build_revisions, inputs.revisions, service.revision)
+    deploys = await cluster.stacks.history(service.stack_id) if service.stack_id else ()
+    revisions = await compute(_build_revisions, inputs.revisions, deploys, service.revision)
+    rollout = rollouts.describe_services([service])
+    shown = () if rollout is None else rollout.offers
+    is_quiet = is_routine(inputs.view, inputs.tasks, inputs.now_ns)
+    alert = await remedies.build_alert(
+        () if is_quiet else explanation.findings,
+        shown,
+        failure=describe_failure(service.update),
+        node_loss=describe_node_loss(inputs.view, inputs.tasks, inputs.nodes),
+    )
+    offers = offer_changes(inputs.view, [row.number for row in inputs.revisions])
     return ServiceDetails(
         id=service.id,
         name=service.name,
         summary=explanation.summary,
         is_healthy=explanation.is_healthy,
         can_read_logs=permissions.can_read_logs,
-        offers=tuple(offer_changes(inputs.view, [row.number for row in inputs.revisions])),
+        offers=without_repeats(offers, (*shown, *(() if alert is None else alert.offers))),
         job=lifecycle.describe_job(inputs.view),
-        # A release has its own section.
-        findings=await remedies.attach(
-            [item for item in explanation.findings if item.message != describe_progress(service)]
-        ),
+        rollout=rollout,
+        alert=alert,
+        last_release=service.update.revision if service.update else 0,
+        findings=explanation.findings,
         tasks=tuple(
             _build_task(task, names, permissions, leader) for task in sorted_tasks[:MAX_TASKS]
         ),
         revisions=tuple(_offer_return(row, service.name, service.id) for row in revisions),
-        spec=msgspec.to_builtins(service.spec),
+        spec=msgspec.to_builtins(conceal(service.spec)),
         autoscaling=explanation.autoscaling,
         settings=await compute(stacks.settings, service.spec),
+        masked_settings=await compute(stacks.settings, conceal(service.spec)),
     )
 
 
@@ -194,22 +206,36 @@ def _offer_return(row: RevisionDetails, name: str, service_id: str = "") -> Revi
     return replace(row, offers=(offer,)) if row.can_return else row
 
 
-def _build_revisions(revisions: Sequence[Revision], current: int) -> tuple[RevisionDetails, ...]:
-    """Return the revisions with a summary of their changes, latest first."""
-    summaries = describe_revisions(revisions)
+def _build_revisions(
+    revisions: Sequence[Revision], deploys: Sequence[StackRevision], current: int
+) -> tuple[RevisionDetails, ...]:
+    """Return a service's revisions, latest first, named like the deploys that created them."""
+    summaries, messages = describe_revisions(revisions), _name_releases(deploys)
+    authors = {row.number: releases.describe_author(row) for row in deploys}
     return tuple(
         RevisionDetails(
             number=revision.number,
             created=viewmodels.to_seconds(revision.created_at_ns),
             image=revision.spec.task.run.image,
             what=summaries[revision.number],
-            is_present=revision.number == current,
+            message=messages.get(revision.number, ""),
+            author=authors.get(revision.number, ""),
             can_return=revision.number != current,
             can_compare=revision.predecessor in summaries,
             outcome=releases.describe_outcome(revision.outcome),
         )
         for revision in revisions
     )
+
+
+def _name_releases(deploys: Sequence[StackRevision]) -> dict[int, str]:
+    """Return each revision's message. A rollback without one is named after what it restores."""
+    messages = {row.number: row.message for row in deploys}
+    for row in deploys:
+        if row.restores and not row.message:
+            target = f"#{row.restores} {messages.get(row.restores, '')}".rstrip()
+            messages[row.number] = f"Rollback to {target}"
+    return messages
 
 
 async def diff(cluster: Cluster, params: Params) -> dict[str, object]:
@@ -225,63 +251,118 @@ async def diff(cluster: Cluster, params: Params) -> dict[str, object]:
             raise BadRequest(
                 f"revision {revision} not found; available revisions: {', '.join(map(str, specs))}"
             )
-    changes = await compute(differ.release_changes, specs[old], specs[new])
-    caveats = differ.list_caveats((specs[old], specs[new]))
-    return {"old": old, "new": new, "lines": (*differ.lines(changes), *caveats)}
+    pair = specs[old], specs[new]
+    changes, caveats = await compute(differ.release_changes, *pair), differ.list_caveats(pair)
+    masked = await compute(differ.conceal_changes, changes, *pair)
+    return {
+        "old": old,
+        "new": new,
+        "lines": (*differ.lines(changes), *caveats),
+        "masked_lines": (*differ.lines(masked), *caveats),
+    }
 
 
 class StackDetails(Struct, frozen=True, kw_only=True):
-    """The data for a stack's detail page: its diagnosis, revisions and current stack file."""
+    """The data for a stack's page. See `ServiceDetails` for the fields that both have."""
 
     name: str
     revision: int
+    urls: tuple[ServiceUrl, ...]
     offers: tuple[Offer, ...]
-    findings: list[dict[str, object]]
+    removal: Offer
+    rollout: rollouts.Rollout | None
+    alert: Alert | None
+    last_release: int
+    findings: tuple[Finding, ...]
     services: list[dict[str, object]]
-    """For each service, its offers, its schedule, and its findings if it is a root cause."""
+    """The offers and the schedule of each service."""
     revisions: tuple[RevisionDetails, ...]
     file: str
+    masked_file: str
+    """The stack file without its confidential values."""
     can_read_logs: bool
 
 
 async def stack(cluster: Cluster, params: Params) -> StackDetails:
-    """Return a stack's diagnosis, revisions and stack file."""
-    current = await cluster.stacks.get(require_str(params, "ref"))
+    """Return a stack's status, diagnosis, releases and stack file."""
+    view = await cluster.stacks.status(require_str(params, "ref"))
+    current, views = view.stack, view.services
     name, ref = current.name, {"ref": current.name}
     changes = await cluster.stacks.service_history(current.id)
-    entries = await compute(list_releases, await cluster.stacks.history(current.id), changes)
-    story = await cluster.stacks.why(current.id, cli_flags=str(params.get("at", "")))
-    views = await cluster.services.list(stack=current.id)
-    remedies = Remedies(cluster, {view.service.name: view.service for view in views}, name)
-    causes = {item.service: item.findings for item in story.services}
-    # The section on Git has the same information, and is live.
-    own = [item for item in story.findings if item.subject != following.SUBJECT]
+    deploys = await cluster.stacks.history(current.id)
+    entries, messages = await compute(list_releases, deploys, changes), _name_releases(deploys)
+    rows = (
+        _build_release(item, messages.get(item.number, ""), current.revision) for item in entries
+    )
+    diagnosis = await cluster.stacks.why(current.id, cli_flags=str(params.get("at", "")))
+    tasks = () if diagnosis.is_healthy else await cluster.tasks.list(stack=current.id, all=True)
+    problems, progress = _split_findings(view, diagnosis, tasks, cluster.clock.wall())
+    rollout = rollouts.describe_stack(view)
+    shown = () if rollout is None else rollout.offers
+    remedies = Remedies(cluster, {item.service.name: item.service for item in views}, name)
+    nodes = await cluster.nodes.list() if problems else ()
+    losses = (describe_node_loss(item, tasks, nodes) for item in views)
+    alert = await remedies.build_alert(
+        problems,
+        shown,
+        failure=describe_failure(current.update),
+        node_loss=next(filter(None, losses), ""),
+    )
+    has_history = len(entries) > 1
+    # After an automatic rollback, the button would seem to undo the failed release.
+    is_settled = rollout is None and view.status is not StackStatus.ROLLED_BACK
+    offers = (
+        Offer("Edit", "deploy", stack=name, href=f"/deploy/{name}"),
+        *lifecycle.offer_for_stack(current, views),
+        *[Offer("Roll back", "rollback-stack", ref, stack=name)] * (is_settled and has_history),
+    )
     return StackDetails(
         name=name,
         revision=current.revision,
-        offers=(
-            Offer("Edit", "deploy", stack=name, href=f"/deploy/{name}"),
-            *lifecycle.offer_for_stack(current, views),
-            *[Offer("Roll back", "rollback-stack", ref, stack=name)] * (len(entries) > 1),
-            Offer("Remove", "remove-stack", ref, title=f"Remove stack {name}", stack=name),
-        ),
-        findings=await remedies.attach(own),
+        urls=view.urls,
+        offers=without_repeats(offers, () if alert is None else alert.offers),
+        removal=Offer("Remove", "remove-stack", ref, title=f"Remove stack {name}", stack=name),
+        rollout=rollout,
+        alert=alert,
+        findings=(*problems, *progress),
+        last_release=current.update.revision if current.update else 0,
         services=[
             {
-                "name": view.service.name,
-                "offers": list(lifecycle.offer_for_service(view, name)),
-                "job": lifecycle.describe_job(view),
-                "findings": await remedies.attach(causes.get(view.service.name, ())),
+                "name": item.service.name,
+                "offers": list(lifecycle.offer_for_service(item, name)),
+                "job": lifecycle.describe_job(item),
             }
-            for view in views
+            for item in views
         ],
-        revisions=tuple(_offer_return(_build_release(e, current.revision), name) for e in entries),
+        revisions=tuple(_offer_return(row, name) for row in rows),
         file=await compute(stacks.write, current.spec),
+        masked_file=await compute(stacks.write, conceal(current.spec)),
         can_read_logs=(await cluster.users.permissions(stack=name)).can_read_logs,
     )
 
 
-def _build_release(entry: Release, current: int) -> RevisionDetails:
+def _split_findings(
+    view: StackView, diagnosis: StackDiagnosis, tasks: Sequence[Task], now_ns: int
+) -> tuple[list[Finding], list[Finding]]:
+    """Return the findings about problems, most important first, and those about mere progress."""
+    update = view.stack.update
+    is_updating = update is not None and update.state is UpdateState.UPDATING
+    expected = {*waiting_reasons(view), *["update"] * is_updating}
+    problems, progress = list[Finding](), list[Finding]()
+    for finding in diagnosis.findings:
+        # The page takes the state of Git from the live state.
+        if finding.subject != following.SUBJECT:
+            (progress if finding.subject in expected else problems).append(finding)
+    routine = {item.service.name for item in view.services if is_routine(item, tasks, now_ns)}
+    for service in diagnosis.services:
+        for finding in service.findings:
+            if not finding.subject.startswith(service.service):
+                finding = replace(finding, subject=f"{service.service} {finding.subject}")
+            (progress if service.service in routine else problems).append(finding)
+    return problems, progress
+
+
+def _build_release(entry: Release, message: str, current: int) -> RevisionDetails:
     row = entry.revision
     return RevisionDetails(
         number=entry.number,
@@ -289,11 +370,11 @@ def _build_release(entry: Release, current: int) -> RevisionDetails:
         image="",
         what=entry.changes,
         author=releases.describe_author(entry),
-        commit=releases.describe_commit(row),
-        message="" if row is None else row.message,
+        commit="" if row is None else row.git_commit,
+        is_dirty=row is not None and row.is_dirty,
+        message=message,
         outcome=releases.describe_outcome(entry.outcome),
-        failure="" if row is None else str(row.failure),
-        is_present=entry.number == current,
+        failure="" if row is None else viewmodels.shorten_failure(row.failure),
         can_return=row is not None and row.number != current,
     )
 
@@ -303,49 +384,3 @@ READS = (
     Read("diff", "Control/ListRevisions", diff),
     Read("stack", "Control/GetStack", stack),
 )
-
-
-@dataclass(frozen=True)
-class Remedies:
-    """Adds remedies to the findings about one stack or one service."""
-
-    cluster: Cluster
-    services: Mapping[str, Service]
-    """The services that the findings may refer to, by name."""
-    stack: str | None = None
-    service_id: str = ""
-
-    async def attach(self, findings: Sequence[Finding]) -> list[dict[str, object]]:
-        """Return the findings with their offers and links."""
-        return [await self._attach(finding) for finding in findings]
-
-    async def _attach(self, finding: Finding) -> dict[str, object]:
-        actions = dict.fromkeys(finding.actions)
-        return {
-            "subject": finding.subject,
-            "message": finding.message,
-            "advice": finding.advice,
-            "links": [action for action in actions if action.name in LINKS],
-            "offers": [await self._offer(item) for item in actions if item.name not in LINKS],
-        }
-
-    async def _offer(self, action: Action) -> Offer:
-        name, params = action.name, dict(action.arguments)
-        label = "Stop jobs" if "job_deadline" in params else LABELS[name]
-        if action.ref:
-            params["ref"] = action.ref
-        if name == "label":
-            nodes = sorted(node.name for node in await self.cluster.nodes.list() if node.runs_tasks)
-            text = f"Label {action.ref or 'a node'} {params['key']}={params['value']}"
-            return Offer(text, name, params, options={"ref": nodes})
-        target = self.services.get(action.ref)
-        if target is None:
-            return Offer(label, name, params, stack=self.stack, service=self.service_id)
-        if name == "edit":
-            return offer_edit(target)
-        if name == "recover-service":
-            path = await find_recovery_path(self.cluster, target.name)
-            return Offer(label, name, service=target.id, href=path)
-        # These changes run a spec that the user must be allowed to submit.
-        revision = {"rollback": target.previous_revision, "run-job": target.revision}.get(name)
-        return Offer(label, name, params, service=target.id, revision=revision)

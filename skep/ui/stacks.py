@@ -7,7 +7,7 @@ import posixpath
 import re
 import stat
 from base64 import b64decode
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import TypeVar
 
@@ -219,18 +219,25 @@ def _find_relative_path(spec: ServiceSpec) -> bytes:
     return b"." + (match[1] or b"") if match else b""
 
 
-def _describe_services(plan: PlanStackResponse) -> tuple[ServiceChange, ...]:
+def _describe_services(plan: PlanStackResponse, mask: bool = False) -> tuple[ServiceChange, ...]:
     changes = (
-        ServiceChange(name=service.name, what=_KINDS[service.change], lines=_diff_lines(service))
-        for service in plan.services
+        ServiceChange(name=item.name, what=_KINDS[item.change], lines=_diff_lines(item, mask))
+        for item in plan.services
     )
     return (*changes, *(ServiceChange(name=name, what="kept") for name in plan.retained))
 
 
-def _diff_lines(service: PlannedService) -> tuple[str, ...]:
+def _diff_lines(service: PlannedService, mask: bool) -> tuple[str, ...]:
     if service.old is None or service.new is None:
         return ()
-    return tuple(differ.lines(differ.changes(service.old, service.new)))
+    changes = differ.changes(service.old, service.new)
+    if mask:
+        changes = differ.conceal_changes(changes, service.old, service.new)
+    return tuple(differ.lines(changes))
+
+
+def _join_diffs(services: Iterable[ServiceChange]) -> list[str]:
+    return [line for item in services if item.lines for line in (f"{item.name}:", *item.lines)]
 
 
 async def deploy(cluster: Cluster, params: Params) -> Plan:
@@ -290,13 +297,11 @@ async def rollback(cluster: Cluster, params: Params) -> Plan:
             *([downgrade_warning(downgrades)] if downgrades else []),
             f"{describe_rollback_goal(stack.name, plan, target)}; volume data is not affected",
             *await describe_plan(cluster, plan),
-            *(
-                line
-                for service in services
-                if service.lines
-                for line in (f"{service.name}:", *service.lines)
-            ),
         ),
+        details={
+            "lines": _join_diffs(services),
+            "masked_lines": _join_diffs(await compute(_describe_services, plan, True)),
+        },
         command=rollback_command(stack.name, target or 0),
         redefines=stack.name,
         is_dangerous=is_dangerous(plan) or bool(downgrades),

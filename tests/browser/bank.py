@@ -129,6 +129,8 @@ def bank(cluster: LocalCluster, s3: S3Server, directory: Path) -> Iterator[Bank]
         services = ("bank_web", "bank_idle", "bank_report", "bank_lost", "next", "stuck", "learner")
         pages = (
             *(f"/service/{name}" for name in services),
+            *(f"/stack/bank/{tab}" for tab in ("releases", "logs", "data", "settings")),
+            "/stack/wiki/settings",
             *("/stack/bank", "/stack/wiki", "/deploy/bank", f"/terminal/{task_id}"),
             *("/volume/bank_data", "/volume/bank_gone", "/file/bank_key", "/file/notes"),
             *("/node/w1", f"/node/{LOST_NODE}", "/network/bank_default"),

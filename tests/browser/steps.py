@@ -42,7 +42,7 @@ def buttons(window: Browser) -> set[str]:
     """Return the labels of the buttons that change something."""
     # Exclude read-only buttons: revision comparison, chart ranges and log controls.
     script = """
-        const others = "[aria-pressed], .output button";
+        const others = "[aria-pressed], .output button, .copy";
         const found = document.querySelectorAll(`main button:not(${others})`);
         return [...found].map((button) => button.innerText)"""
     return set(window.run(script)) - {"Compare"}

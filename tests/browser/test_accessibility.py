@@ -18,7 +18,11 @@ PAGES = {
     "/": "Production checklist",
     "/wall": "demo_web",
     "/service/demo_web": "serving on",
-    "/stack/demo": "Stack file",
+    "/stack/demo": "URL or port",
+    "/stack/demo/releases": "Outcome",
+    "/stack/demo/logs": "serving on",
+    "/stack/vault/data": "vault_data",
+    "/stack/demo/settings": "Stack file",
     "/node/w1": "CPUs",
     "/nodes": "w1",
     "/stacks": "demo",
@@ -44,7 +48,7 @@ DIALOGS = {
     "/backups": ("Add a destination", "Secret access key"),
     "/hosts": ("Add host name", "Serve HTTPS"),
     "/volume/vault_data": ("Restore", "Restore into"),
-    "/stack/vault": ("Remove stack vault", "skep stack rm"),
+    "/stack/vault/settings": ("Remove stack vault", "skep stack rm"),
 }
 STACK = """
 services:

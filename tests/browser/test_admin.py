@@ -74,7 +74,8 @@ def is_served(address: str) -> bool:
 
 
 def test_checklist(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
-    admin.sees("6 of 11 passed", "with 1 available node", "skep backup policy")
+    admin.click("Production checklist (6 of 11 passed)", "summary")
+    admin.sees("with 1 available node", "skep backup policy")
     capture(admin, tmp_path / "checklist")
     admin.click("Show join command")
     confirm(admin, "Show join command", "secret token")
@@ -105,7 +106,8 @@ def test_checklist_disappears_when_done(window: Browser, tmp_path: Path) -> None
         new.skep("notify", "add", "--name", "ops", f"http://{http.address}/")
         with running_ui(new) as address:
             window.open(address)
-            window.sees("8 of 11 passed", "Unknown: no channel has received")
+            window.click("Production checklist (8 of 11 passed)", "summary")
+            window.sees("Unknown: no channel has received")
             window.click("Test ops")
             confirm(window, "Send test", "test message")
             window.click("Close")
@@ -118,7 +120,7 @@ def test_checklist_disappears_when_done(window: Browser, tmp_path: Path) -> None
 def test_hosts(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
     address = str(cluster.workers()[0]["address"])
     with pebble.pebble(tmp_path, address, HTTP_PORT) as authority:
-        admin.click("Hosts")
+        admin.click("Hostnames")
         with authority.outage():
             admin.click("Enable ingress")
             fill(admin, certificates="other", directory=authority.directory)
@@ -143,7 +145,7 @@ def test_hosts(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
         hosts_page = admin.run("return location.href")
         with running_ui(viewer) as viewer_address:
             admin.open(viewer_address)
-            admin.click("Hosts")
+            admin.click("Hostnames")
             admin.sees(HOST, "until 20")
             assert admin.run("return document.querySelectorAll('main button').length") == 0
         cluster.skep("user", "rm", "vera")
@@ -216,7 +218,7 @@ def test_users(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
     admin.open(link)
     admin.sees("anna, deployer", "shop_web")
     assert "Production checklist" not in admin.text()
-    admin.click("Hosts")
+    admin.click("Hostnames")
     admin.sees("Add host name")
     assert not any(text in admin.text() for text in ("Enable ingress", "Configure router"))
     admin.open(users_page)

@@ -145,18 +145,18 @@ class Day:
         paste_stack_file(self.window, file)
         self.window.sees(plan, within=".deploy", within_s=WITHIN_S)
         self.window.click("Deploy shop")
-        self.window.sees("Stack file (revision", within="main", within_s=WITHIN_S)
+        self.window.sees("Releases", within=".tabs", within_s=WITHIN_S)
 
     def deploy(self) -> None:
         self.window.click("Stacks")
         self.window.click("Deploy a stack file")
         self.deploy_file("one", "shop_web will be created")
-        self.window.sees("Converged", within="main", within_s=WITHIN_S)
+        self.window.sees("Healthy", within="main", within_s=WITHIN_S)
         self.orders().write_text("morning")
 
     def add_host_name(self) -> None:
         window = self.window
-        window.click("Hosts")
+        window.click("Hostnames")
         window.click("Enable ingress")
         fill(window, engine="process", program=install_traefik())
         fill(window, http_port=HTTP_PORT, https_port=HTTPS_PORT)
@@ -231,7 +231,7 @@ class Day:
         window.click("shop_web")
         with background_traffic(*self.router):
             window.sees("(new)", "(stable)", "50%", " ms", within=".canary", within_s=WITHIN_S)
-        window.click("Promote", ".canary button")
+        window.click("Promote", ".rollout button")
         confirm(window, "Promote", "will get all traffic")
         self.wait_for_releases("two")
         eventually(lambda: not window.text(".canary"), WITHIN_S, "the end of the release")
@@ -262,6 +262,7 @@ class Day:
         window.click(f"Logs of revision {revision}")
         window.sees(ERROR, within=".lines")
         self.open_stack()
+        window.click("Logs", ".tabs a")
         window.type("Search logs", f"error.*declined{ENTER}")
         window.sees("Found 1 line.", ERROR, f"rev {revision}", within=".output")
         assert not window.text(".log-notices")
@@ -378,9 +379,11 @@ def check_own_stack(anna: Visitor, state: Bank) -> None:
     paste_stack_file(window, file)
     window.sees("blog_web will be created", within=".deploy", within_s=WITHIN_S)
     window.click("Deploy blog")
-    window.sees("Converged", within="main", within_s=WITHIN_S)
+    window.sees("Healthy", within="main", within_s=WITHIN_S)
     expected = {
-        "/stack/blog": {"Edit", "Stop stack blog", "Remove stack blog"},
+        "/stack/blog": {"Edit", "Stop stack blog"},
+        "/stack/blog/settings": {"Remove stack blog"},
+        "/stack/blog/data": {"Back up blog_data"},
         "/deploy/blog": {"Stack file"},
         "/service/blog_web": {"Scale: blog_web", "Edit: blog_web", "Terminal"},
         "/hosts": {"Add host name"},

@@ -28,10 +28,11 @@ def test_commit_error_and_pause(window: Browser, tmp_path: Path) -> None:
             window.sees(f"main at {commit}", "Following", within=".git")
         window.screenshot(tmp_path / "overview.png")
         window.click("shop", ".git a")
-        window.sees("Last successful poll", " s ago", commit, within=".git")
+        window.click("Settings")
+        window.sees("Last successful poll", " s ago", commit, within=".page .git")
         window.sees("stack:shop via Git")
         rejected = git.commit({"compose.yaml": "services: {web: {<b>: 1}}"})[:12]
-        window.sees(f"commit {rejected} was rejected", "<b>", commit, within=".git", within_s=90)
+        window.sees(f"commit {rejected} was rejected", "<b>", within=".git", within_s=90)
         window.screenshot(tmp_path / "rejected.png")
         window.click("Roll back")
         window.sees("this will pause deploys from Git", within="dialog")

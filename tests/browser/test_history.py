@@ -47,7 +47,7 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
         shared.skep("service", "update", "slow", "--env-add", "WORK_S=0.4", within_s=WITHIN_S)
         page.sees("p99 latency rose from", "with revision 2", within_s=WITHIN_S)
         page.sees("release: revision 2", "CPUs on node w2", within_s=WITHIN_S)
-        page.click("Roll back", ".finding button")
+        page.click("Roll back", ".alert button")
         page.sees("slow will be rolled back to revision 1", within="dialog")
         page.click("Roll back", "dialog button")
         page.sees("rollback: ", within="main")

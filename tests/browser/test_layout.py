@@ -40,19 +40,20 @@ def style(page: Browser, selector: str, name: str, pseudo: str | None = None) ->
 
 def test_overview_leads_to_the_cause_of_a_crash(broken: Browser) -> None:
     broken.find("main a", "Deploy a stack file")
-    broken.find("#bar a", "Nodes")
+    broken.find("#pages a", "Nodes")
     broken.sees("idle", within=".services")
     assert edge(broken, ".services table", "right") < edge(broken, ".nodes", "left")
     assert "✓" in style(broken, ".services [data-look=good] .words", "content", "::before")
     broken.click(SERVICE, ".services a")
     broken.sees("no database", within=".lines")
     assert edge(broken, ".lines", "top") < min(900, edge(broken, "#tasks", "top"))
-    broken.sees("View logs", "In a terminal", within="[aria-label=Diagnosis]")
+    broken.sees("View logs", "Details", within="[aria-label=Diagnosis]")
     assert "skep service logs" not in broken.text("[aria-label=Diagnosis]")
     broken.sees("(repeatedly)", within=".marks", within_s=90)
     assert style(broken, ".headline .removes", "color") != style(broken, "h1", "color")
     broken.click("accounting", "[aria-label=Breadcrumb] a")
-    broken.sees("non-zero exit", within="td [data-look=bad]")
+    broken.sees("Failing", within="td [data-look=bad]")
+    broken.sees("non-zero exit", within="[aria-label=Diagnosis]")
 
 
 def test_long_form_shows_its_buttons_and_required_fields(page: Browser) -> None:

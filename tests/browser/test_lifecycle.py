@@ -83,5 +83,5 @@ def test_dialog_keeps_input_and_applies_only_its_plan(
 
 def test_logs_page_shows_a_stack(page: Browser) -> None:
     page.click("Logs")
-    page.click("demo")
+    page.click("demo", "main a")
     page.sees("Logs of demo", "demo_web.", within="main")

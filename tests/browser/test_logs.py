@@ -39,6 +39,7 @@ def releases(shared: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> 
 def open_stack(page: Browser) -> None:
     page.click("Stacks")
     page.click("blog")
+    page.click("Logs", ".tabs a")
     page.sees("started 8.", within=".lines")
 
 

@@ -80,9 +80,9 @@ def test_failed_release_shows_rollback_and_reason(page: Browser, shared: LocalCl
         return replace(spec, task=replace(spec.task, run=run), update=update)
 
     shared.sdk.services.change("demo_timecheck", break_it)
-    page.sees("Converged, rolled back: ", "exit (3)", within=".services")
+    page.sees("Healthy, rolled back: ", "exit (3)", within=".services")
     page.click("demo_timecheck")
-    page.sees("the latest update", "no database", within="main")
+    page.sees("was rolled back", "no database", within="main")
 
 
 def test_open_page_offers_resume_when_update_pauses(page: Browser, shared: LocalCluster) -> None:
@@ -154,6 +154,7 @@ def test_scoped_deployer_has_buttons_only_for_allowed_stacks(
         assert "Logs" not in window.text("main")
         window.click("Stacks")
         window.click("demo")
+        window.click("Settings")
         window.sees("Stack file", within="main")
         assert "Edit" not in window.text("main")
         window.click("Stacks")
@@ -265,8 +266,8 @@ def test_record_readme_animation(page: Browser, shared: LocalCluster, tmp_path: 
 
         eventually(look, 90)
 
-    page.resize(1200, 640)
-    eventually(lambda: "free memory" in page.text(".nodes"), 60)
+    page.resize(1360, 680)
+    eventually(lambda: "Memory" in page.text(".nodes"), 60)
     shared.sdk.services.change("shop_cart", release)
     record(lambda: updated_slots() >= 2)
     shared.kill("w3")

@@ -74,7 +74,7 @@ def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_p
         window.sees("(100.0%)", "0 (0.0%)", " ms", within=".canary table", within_s=WITHIN_S)
         eventually(lambda: "too little" not in window.text(".canary table"), WITHIN_S)
     window.sees("100.0% of requests to revision 2 have failed", within=".canary .alarm")
-    window.click("Promote", ".canary button")
+    window.click("Promote", ".rollout button")
     window.sees("warning: 100.0% of requests", within="dialog")
     window.click("Cancel", "dialog button")
     window.sees("Resource usage", "Memory")
@@ -83,7 +83,7 @@ def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_p
     assert "Last 60 min" not in window.text("main")
     assert "skep service approve" not in window.text("main")
     take_screenshots(window, tmp_path / "canary")
-    window.click("Abort", ".canary button")
+    window.click("Abort", ".rollout button")
     window.click("Abort", "dialog button")
     eventually(lambda: not window.text(".canary"), WITHIN_S)
     assert dict(cluster.sdk.services.get("web").service.spec.task.run.env) == {"STATUS": "200"}
@@ -134,14 +134,15 @@ def test_follow_rotate_and_resume(window: Browser, cluster: LocalCluster, tmp_pa
         wait_for("second")
 
         go_to(window, "/stack/shop")
-        window.sees("Paused", "Resume", within=".git")
+        window.sees("paused after", "Resume", within=".git")
         take_screenshots(window, tmp_path / "stack")
         window.click("Resume", ".git button")
         window.click("Resume", "dialog button")
         wait_for("first")
+        window.click("Settings")
         window.click("Unfollow", ".git button")
         window.click("Unfollow", "dialog button")
-        window.sees("Follow a repository", within=".git")
+        window.sees("Follow a repository", within=".page .git")
         assert not cluster.sdk.git.list()
 
 

@@ -35,12 +35,13 @@ _LIST_CONTROLS = """
 await new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)));
 if (pending || !document.querySelector("main h1")) return null;
 const kinds = "button, .button, input, textarea, select, [href^='/deploy'], [href^='/terminal']";
-const views = "[aria-pressed], :is(.output, nav, .filter) *, .fold, [type=search], [type=range]";
+const views = `[aria-pressed], :is(.output, nav, .filter) *, .fold, .copy, [type=search],
+  [type=range]`;
 const labels = [...document.querySelectorAll(`main :is(${kinds}):not(${views}, [hidden])`)]
   .map((control) => control.ariaLabel ?? control.textContent);
 return { labels };
 """
-_VIEW_LABELS = {"Compare", "Copy", "Replay", "Full screen"}
+_VIEW_LABELS = {"Compare", "Copy", "Replay", "Full screen", "View logs", "View node"}
 _REQUEST = """
 const { call, post } = await import("/page/login.js");
 const response = await (arguments[1] ? post(...arguments) : call(arguments[0]));
@@ -68,11 +69,15 @@ class Visitor:
         window.sees("Services", within="main")
         window.run(_RECORD)
 
-    def list_controls(self, path: str) -> set[str]:
-        """Open a page, and return the labels of its controls that change something."""
+    def list_labels(self, path: str) -> list[str]:
+        """Open a page, and return the label of each control that changes something."""
         go_to(self.window, path)
-        found = eventually(lambda: self.window.run(_LIST_CONTROLS), 60, f"the page {path}")
-        return set(found["labels"]) - _VIEW_LABELS
+        page = eventually(lambda: self.window.run(_LIST_CONTROLS), 60, f"the page {path}")
+        return [label for label in page["labels"] if label not in _VIEW_LABELS]
+
+    def list_controls(self, path: str) -> set[str]:
+        """Like `list_labels`, but without repetitions."""
+        return set(self.list_labels(path))
 
     def read(self, name: str, **params: object) -> int:
         """Perform a read, and return the status."""

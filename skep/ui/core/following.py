@@ -24,6 +24,8 @@ class GitModel(ViewModel, frozen=True, kw_only=True, tag="git"):
     head: str = ""
     """The commit at the last successful poll."""
     polled: float = 0
+    is_interrupted: bool = False
+    """Whether following has a problem or is paused."""
 
 
 def build_git(view: GitView) -> GitModel:
@@ -41,4 +43,5 @@ def build_git(view: GitView) -> GitModel:
         commit=following.short_commit(view.deployed_commit),
         head=following.short_commit(view.head),
         polled=to_seconds(view.polled_at_ns or 0),
+        is_interrupted=following.is_interrupted(view),
     )

@@ -42,11 +42,10 @@ class Usage:
         values = self._nodes.get(node.name)
         if not values:
             return None
-        free_bytes = max(0, node.description.memory_bytes - values.get("memory", 0))
         return NodeUsageModel(
             id=f"{node.id}/usage",
             cpu=round(values.get("cpu", 0), 1),
-            memory_free=_round_size(free_bytes),
+            memory=_round_size(values.get("memory", 0)),
             disk_used=_round_size(values.get("disk", 0)),
         )
 

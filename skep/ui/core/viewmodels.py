@@ -5,10 +5,12 @@ Default values are omitted from the JSON. Times are Unix times in seconds.
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.control import ServiceView, StackView
+from skep.domain.messages.control import ServiceView, StackStatus, StackView
 from skep.domain.messages.files import SecretView
 from skep.domain.messages.managers import ManagerView
 from skep.domain.rows.nodes import Node, NodeRole
@@ -17,7 +19,9 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState
 from skep.domain.spec.service import PortMode
+from skep.domain.tasktext import Text
 from skep.explain import datapaths, image_checks, outages, state
+from skep.explain.canary import describe_release
 from skep.explain.changes import AnyRow, Change
 from skep.explain.checks import describe_unknown
 from skep.explain.conditions import describe_status
@@ -73,6 +77,7 @@ class NodeModel(ViewModel, frozen=True, kw_only=True, tag="node"):
     system: str = ""
     engines: tuple[str, ...] = ()
     memory_bytes: int = 0
+    disk_bytes: int = 0
     cpus: float = 0
     labels: dict[str, str] = {}
     manager: ManagerModel | None = None
@@ -128,13 +133,15 @@ class UpdateModel(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     done: int = 0
     total: int = 0
     failed: tuple[int, ...] = ()
+    canary: str = ""
+    """The share of the traffic that a canary or blue-green release receives."""
 
 
 class ServiceModel(ViewModel, frozen=True, kw_only=True, tag="service"):
     """The view model of a service, including its status."""
 
     look: str
-    """Severity of the status: "good", "busy", "bad", or "" if the service has finished."""
+    """Severity of the status: "good", "busy", "warning", "bad", or "" if it has finished."""
     words: str
     """The status text."""
     stack: str = ""
@@ -164,8 +171,8 @@ class NodeUsageModel(ViewModel, frozen=True, kw_only=True, tag="node_usage"):
 
     cpu: float = 0
     """CPU cores in use."""
-    memory_free: int = 0
-    """Available memory in bytes."""
+    memory: int = 0
+    """Memory in use, in bytes."""
     disk_used: int = 0
     """Bytes in use on the disk that holds task data."""
 
@@ -195,6 +202,9 @@ class StackModel(ViewModel, frozen=True, kw_only=True, tag="stack"):
     updated: float = 0
     expires: float = 0
     """Time at which a preview stack is removed."""
+    is_releasing: bool = False
+    is_rolled_back: bool = False
+    """Whether its latest release has failed, and was rolled back."""
 
 
 class NetworkModel(ViewModel, frozen=True, kw_only=True, tag="network"):
@@ -293,6 +303,7 @@ def build_node(node: Node, manager: ManagerView | None) -> NodeModel:
         system=f"{description.os}/{description.arch}".strip("/"),
         engines=description.engines,
         memory_bytes=description.memory_bytes,
+        disk_bytes=description.disk_bytes,
         cpus=description.cpu_nano / 1e9,
         labels=dict(node.labels),
         duplicates=tuple(duplicate.label for duplicate in node.duplicates),
@@ -314,7 +325,7 @@ def build_node(node: Node, manager: ManagerView | None) -> NodeModel:
 def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) -> ServiceModel:
     """Build the document for a service from its status and its non-terminal tasks."""
     service, image = view.service, view.image_status
-    look, words = state.status_line(view)
+    look, words = _restate(*state.status_line(view))
     count = "done" if view.phase is Phase.COMPLETED else state.count_text(view)
     if view.phase is Phase.WAITING and service.spec.schedule is not None:
         count = "idle"
@@ -351,6 +362,20 @@ def build_service(view: ServiceView, tasks: list[Task], stack: str, color: int) 
     )
 
 
+def _restate(look: str, words: str) -> tuple[str, str]:
+    """Adapt the severity and the text of a status line to readers who do not use the CLI."""
+    title, separator, reason = words.partition(": ")
+    if title.endswith("rolled back") and look == "busy":
+        look = "warning"
+    title = "Failing" if (look, title) == ("bad", "Converging") else title
+    return look, title.replace("Converged", "Healthy") + separator + shorten_failure(reason)
+
+
+def shorten_failure(reason: Text) -> str:
+    """Return the reason for a failed update without Swarm's phrase and the task's ID."""
+    return re.sub(r"(\S+: )?failure or early termination of task (\S+) \(\w+\)", r"\2", str(reason))
+
+
 def _build_update(view: ServiceView, tasks: list[Task]) -> UpdateModel | None:
     service = view.service
     update = service.update
@@ -368,12 +393,13 @@ def _build_update(view: ServiceView, tasks: list[Task]) -> UpdateModel | None:
         done=len(done),
         total=view.desired,
         failed=update.failed_slots,
+        canary=describe_release(service).partition("; ")[0],
     )
 
 
 def build_stack(row: Stack, view: StackView | None) -> StackModel:
     """Build the document for a stack. Its status is empty until `view` is available."""
-    look, words = ("", "") if view is None else status_line(view)
+    look, words = ("", "") if view is None else _restate(*status_line(view))
     return StackModel(
         id=row.id,
         name=row.name,
@@ -384,6 +410,8 @@ def build_stack(row: Stack, view: StackView | None) -> StackModel:
         services=len(row.spec.services if view is None else view.services),
         updated=to_seconds(row.updated_at_ns),
         expires=to_seconds(row.expires_at_ns or 0),
+        is_releasing=row.update is not None and row.update.state.is_active,
+        is_rolled_back=view is not None and view.status is StackStatus.ROLLED_BACK,
     )
 
 

@@ -4,7 +4,7 @@ import { el } from "./dom.js";
 import { rowButtons, showLines } from "./forms.js";
 import { ago, linksTo, polledPage, section, status } from "./page.js";
 
-export const hosts = polledPage("Hosts", "hosts", (data) =>
+export const hosts = polledPage("Hostnames", "hosts", (data) =>
   section(
     "",
     ["Host name", "Services", "HTTPS", "Certificate", "Status", ""],

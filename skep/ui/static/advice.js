@@ -1,27 +1,50 @@
-// Diagnostic findings and their remedies. See skep/ui/details.py.
+// A page's diagnosis: one sentence and its remedy, with the details on request. See skep/ui/diagnosis.py.
 
 import { el } from "./dom.js";
 import { button } from "./forms.js";
 import { linkTo } from "./page.js";
+import { abbreviate } from "./values.js";
 
-function link({ name, ref }, logsOf) {
-  if (name === "usage") return linkTo("node", ref, "View node");
-  return ref === logsOf ? el("a", { href: "#output" }, "View logs") : linkTo("service", ref, "View logs");
+/** Returns a text as a sentence. A name at its start, such as "shop_web" or "web.1:", keeps its case. */
+export const sentence = (text) => `${/^[a-z]+[ ,]/.test(text) ? text[0].toUpperCase() : text[0]}${text.slice(1)}.`;
+
+function renderLink({ name, ref }, failedRevision) {
+  if (name === "usage") return el("a", { class: "button", href: `/node/${encodeURIComponent(ref)}` }, "View node");
+  const path = `/service/${encodeURIComponent(ref)}`;
+  if (failedRevision) return el("a", { class: "button", href: `${path}?revision=${failedRevision}#output` }, "View logs");
+  return el("a", { class: "button", href: path === location.pathname ? "#output" : `${path}#output` }, "View logs");
 }
 
-/** Renders a finding. `logsOf` is the service whose logs are on this page, if any. */
-export function finding({ subject, message, advice, offers, links }, logsOf = "") {
-  const controls = [...offers.map((offer) => button(offer)), ...links.map((item) => link(item, logsOf))].filter(Boolean);
-  // Advice that only lists commands is collapsed if each of them has a control.
-  const steps = advice ? advice.split("; ") : [];
-  const isCollapsed = advice && steps.length <= controls.length && steps.every((step) => /(^|: )skep /.test(step));
-  return el(
-    "div",
-    { class: "finding" },
-    el("strong", {}, subject),
-    el("p", {}, message),
-    advice && !isCollapsed ? el("p", { class: "advice" }, advice) : null,
-    el("div", { class: "buttons" }, controls),
-    isCollapsed ? el("details", { class: "advice" }, el("summary", {}, "In a terminal"), advice) : null,
+/** Renders the whole diagnosis, collapsed. */
+export function findingList(findings) {
+  const item = ({ subject, message, advice }) => el("li", {}, el("strong", {}, subject), " ", abbreviate(message), advice ? el("p", { class: "advice" }, abbreviate(advice)) : null);
+  return findings.length ? el("details", { class: "findings" }, el("summary", {}, "Details"), el("ul", {}, findings.map(item))) : null;
+}
+
+/** Renders a problem with its remedy and its controls. `look` is "bad" if something is down. */
+export function alertBox(look, message, remedy, ...rest) {
+  return el("div", { class: look === "bad" ? "alert bad" : "alert" }, el("p", { class: "cause" }, message), remedy ? el("p", {}, remedy) : null, rest);
+}
+
+/** Renders the diagnosis in the details of a live stack or service, or null if nothing is wrong or slow. */
+export function diagnosis(doc, { alert, findings, last_release: lastRelease, can_read_logs: canReadLogs }) {
+  if (!alert) return null;
+  const { message, remedy, offers, links, is_about_release: isAboutRelease } = alert;
+  const readable = links.filter(({ name }) => name !== "logs" || canReadLogs);
+  return alertBox(
+    doc?.look,
+    abbreviate(message.startsWith(doc?.name) ? `${message}.` : sentence(message)),
+    remedy && abbreviate(sentence(remedy)),
+    el("div", { class: "buttons" }, offers.map((offer) => button(offer)), readable.map((link) => renderLink(link, isAboutRelease && lastRelease))),
+    findingList(findings),
+  );
+}
+
+/** Renders the problem of a node that is down. */
+export function nodeDownAlert({ name }, isLinked = false) {
+  return alertBox(
+    "bad",
+    [isLinked ? linkTo("node", name) : name, " is down."],
+    ["Start the machine or its agent. If it is gone for good, recover its ", el("a", { href: "/volumes" }, "volumes"), ", and run ", el("code", {}, `skep node rm ${name}`), "."],
   );
 }

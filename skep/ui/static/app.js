@@ -1,20 +1,20 @@
-// Application shell: login, the navigation bar, and routing.
+// Application shell: login, the top bar, the menu, and routing.
 
 import { hosts, notifications, users } from "./admin.js";
 import { backups } from "./backups.js";
 import { deploy } from "./deploy.js";
-import { el, fill, focusHeading, restoreFocus, focusKey, setText } from "./dom.js";
+import { byName, el, fill, focusHeading, refill, restoreFocus, focusKey, setText } from "./dom.js";
 import { dismiss } from "./forms.js";
 import { Live } from "./live.js";
 import { logIn } from "./login.js";
 import { logs } from "./logpage.js";
-import { home } from "./home.js";
+import { home, rateHealth } from "./home.js";
 import { images } from "./images.js";
-import { file, list, network } from "./lists.js";
+import { file, list, listStacks, network } from "./lists.js";
 import { service } from "./service.js";
 import { node } from "./node.js";
 import { operations } from "./operations.js";
-import { restricted } from "./page.js";
+import { restricted, status } from "./page.js";
 import { search } from "./search.js";
 import { stack } from "./stack.js";
 import { terminal } from "./terminal.js";
@@ -49,26 +49,22 @@ const VIEWS = {
   networks: list("networks"),
   files: list("files"),
 };
+/** The menu's pages by group. The stacks follow the first group. */
 const MENU = {
-  "/": "Overview",
-  "/stacks": "Stacks",
-  "/logs": "Logs",
-  "/hosts": "Hosts",
-  "/nodes": "Nodes",
-  "/networks": "Networks",
-  "/files": "Configs & secrets",
-  "/volumes": "Volumes",
-  "/images": "Images",
-  "/backups": "Backups",
-  "/operations": "Operations",
-  "/notifications": "Notifications",
-  "/users": "Users",
+  "": { "/": "Overview", "/stacks": "Stacks" },
+  Applications: { "/logs": "Logs", "/hosts": "Hostnames", "/images": "Images", "/files": "Configs & secrets" },
+  Data: { "/volumes": "Volumes", "/backups": "Backups" },
+  Cluster: { "/nodes": "Nodes", "/networks": "Networks", "/operations": "Operations" },
+  Administration: { "/users": "Users", "/notifications": "Notifications" },
 };
+// With more stacks than this, the menu lists only those that are not healthy.
+const MENU_STACKS_LIMIT = 8;
 // The menu entries of the views that have none of their own.
 const PARENTS = new Map(Object.entries({ service: "/", stack: "/stacks", deploy: "/stacks", node: "/nodes", network: "/networks", file: "/files", volume: "/volumes" }));
 
 const live = new Live();
 const bar = document.getElementById("bar");
+const menu = document.getElementById("pages");
 const main = document.getElementById("main");
 const notice = document.getElementById("notice");
 let update = () => {};
@@ -96,11 +92,7 @@ function show() {
   close?.();
   dismiss();
   document.getElementById("menu").ariaExpanded = "false";
-  for (const link of bar.querySelectorAll("nav a")) {
-    if (link.pathname === `/${kind}`) link.setAttribute("aria-current", "page");
-    else if (link.pathname === PARENTS.get(kind)) link.setAttribute("aria-current", "true");
-    else link.removeAttribute("aria-current");
-  }
+  markCurrent();
   document.title = [rest[0], live.named("cluster", "cluster")?.name, "Skep"].filter(Boolean).join(" · ");
   main.replaceChildren();
   main.dataset.view = kind || "home";
@@ -148,26 +140,46 @@ addEventListener("themed", () => {
 });
 addEventListener("goto", (event) => open(event.detail));
 
+/** Marks the menu entry of the current page, or else that of its parent. */
+function markCurrent() {
+  const [, kind = "", ref = ""] = location.pathname.split("/");
+  const stackName = kind === "service" ? live.named("service", decodeSegment(ref))?.stack : kind === "stack" && decodeSegment(ref);
+  const links = [...menu.querySelectorAll("a")];
+  const find = (path) => links.find((link) => link.pathname === path);
+  const current = (stackName && find(`/stack/${encodeURIComponent(stackName)}`)) || find(`/${kind}`) || find(PARENTS.get(kind));
+  for (const link of links) link.ariaCurrent = link !== current ? null : link.pathname === location.pathname ? "page" : "true";
+}
+
+/** Fills the top bar and the menu, and returns a function that updates them. */
 function showBar() {
   const name = el("span", { class: "cluster" });
+  const health = el("a", { href: "/", class: "health" });
   const identity = el("span", { class: "who" });
-  const links = Object.entries(MENU).map(([href, text]) => el("a", { href }, text));
-  // On a small screen, the links are behind this button.
+  const stacks = el("div", { class: "stacks" });
+  const groups = Object.entries(MENU).map(([title, pages]) =>
+    el("div", {}, title ? el("small", {}, title) : null, Object.entries(pages).map(([href, text]) => el("a", { href }, text)), title ? null : stacks),
+  );
+  // On a small screen, the menu is behind this button.
   const toggle = el("button", { id: "menu", "aria-expanded": "false", "aria-controls": "pages" }, "Menu");
   toggle.addEventListener("click", () => (toggle.ariaExpanded = String(toggle.ariaExpanded !== "true")));
-  fill(
-    bar,
-    el("a", { href: "/", class: "brand" }, el("img", { src: "/page/skep.svg", alt: "", width: 22, height: 22 }), "Skep"),
-    name,
-    toggle,
-    el("nav", { id: "pages", "aria-label": "Main" }, links),
-    search(live, MENU, open),
-    identity,
-  );
+  const brand = el("a", { href: "/", class: "brand" }, el("img", { src: "/page/skep.svg", alt: "", width: 22, height: 22 }), "Skep");
+  fill(bar, brand, name, health, search(live, Object.assign({}, ...Object.values(MENU)), open), identity, toggle);
+  fill(menu, groups);
+  let shownStacks = "";
   return () => {
     setText(name, live.named("cluster", "cluster")?.name ?? "");
-    for (const link of links) link.hidden = live.me.hidden_pages.includes(link.pathname);
     setText(identity, [...new Set([live.me.user, live.me.role])].join(", "));
+    health.hidden = !live.isConnected;
+    refill(health, status(rateHealth(live)));
+    for (const link of menu.querySelectorAll("a")) link.hidden = live.me.hidden_pages.includes(link.pathname);
+    for (const group of groups) group.hidden = !group.querySelector("a:not([hidden])");
+    const all = listStacks(live).sort((a, b) => byName(a.name, b.name));
+    const listed = all.filter(({ look }) => all.length <= MENU_STACKS_LIMIT || !["good", ""].includes(look)).slice(0, MENU_STACKS_LIMIT);
+    const key = listed.map((item) => `${item.name} ${item.look}`).join();
+    if (key === shownStacks) return;
+    shownStacks = key;
+    fill(stacks, listed.map((item) => el("a", { href: `/stack/${encodeURIComponent(item.name)}`, data: { look: item.look } }, item.name)));
+    markCurrent();
   };
 }
 

@@ -3,6 +3,7 @@
 import { el, pluralize, size } from "./dom.js";
 import { rowButtons } from "./forms.js";
 import { ago, dataTable, linkTo, polledPage, section, status } from "./page.js";
+import { copyable } from "./values.js";
 
 // Operations on data change quickly, and are not part of the live state.
 export const POLL_INTERVAL_MS = 2000;
@@ -28,7 +29,7 @@ export function backupsSection({ backups: rows, total }, subject = volumeLink) {
     total > rows.length ? `Latest ${rows.length} of ${total} backups` : "Backups",
     ["Backup", "Volume", "Taken", "Content", "Destination", "Status", ""],
     rows.map((row) => [
-      row.id,
+      copyable(row.id),
       el("span", {}, subject(row), row.slot > 1 ? `, replica ${row.slot}` : ""),
       el("span", {}, localTime(row.taken)),
       `${row.kind}, ${size(row.size)}`,

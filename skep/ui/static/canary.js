@@ -2,7 +2,6 @@
 
 import { drawChart, duration } from "./charts.js";
 import { age, el, fill } from "./dom.js";
-import { buttons } from "./forms.js";
 import { dataTable, poll, status } from "./page.js";
 
 const ratio = (value) => `${(value * 100).toFixed(1)}%`;
@@ -11,7 +10,7 @@ const CHARTS = { errors: ["Server errors", ratio], p99: ["Latency (p99)", durati
 
 /** Creates the section, which is empty between releases. Call `update` after changes, and `close` at the end. */
 export function canaryView(live, ref) {
-  const element = el("section", { class: "canary", "aria-label": "Release in progress" });
+  const element = el("section", { class: "canary", "aria-label": "Comparison of revisions" });
   let loader = null;
   function update() {
     if (live.named("service", ref)?.update) {
@@ -27,7 +26,7 @@ export function canaryView(live, ref) {
   return { element, update, close: () => loader?.close() };
 }
 
-function render({ title, progress, alarm, verdict, gap, hints, has_more_errors: hasMoreErrors, sides, span, offers }) {
+function render({ title, progress, alarm, verdict, gap, hints, has_more_errors: hasMoreErrors, sides, span }) {
   if (!sides) return null;
   const hasRequests = sides.some((side) => side.requests);
   const heads = ["Revision", "Share", ...(hasRequests ? ["Requests", "Server errors", "Latency (p50)", "Latency (p99)"] : [])];
@@ -42,7 +41,7 @@ function render({ title, progress, alarm, verdict, gap, hints, has_more_errors: 
     ].slice(0, heads.length),
   );
   return [
-    el("div", { class: "heading" }, el("h2", {}, title), buttons(offers)),
+    el("h2", {}, title),
     el("p", { class: "summary" }, [progress, ...hints].join("; ")),
     alarm ? el("p", { class: "alarm" }, status(["bad", alarm])) : null,
     el("p", { class: "verdict" }, status(verdict)),

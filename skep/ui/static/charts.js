@@ -3,6 +3,7 @@
 import { query, createLoader } from "./api.js";
 import { resetCanvas } from "./cells.js";
 import { age, clock, el, fill, setText, size } from "./dom.js";
+import { abbreviate } from "./values.js";
 
 const PERIOD_MS = 10_000;
 const RANGES = { "5 minutes": [300, 5], "1 hour": [3600, 60], "1 day": [86400, 900], "14 days": [1209600, 7200] };
@@ -64,7 +65,10 @@ async function readFitted([primary, ...others], range) {
   }
 }
 
-/** Creates the charts for one object. `sources` is a list of [kind, name]; annotations come from the first. */
+/**
+ * Creates the charts for one object. `sources` is a list of [kind, name]; annotations come from the first.
+ * `setCapacity` takes the capacity by measure, which becomes the top of its chart.
+ */
 export function charts(sources) {
   // Reserve the height while loading to avoid a layout shift.
   const grid = el("div", { class: "curves awaited" });
@@ -82,6 +86,7 @@ export function charts(sources) {
   const head = el("div", { class: "heading" }, el("h2", {}, "Resource usage"), el("div", { class: "buttons" }, buttons));
   const element = el("section", {}, head, problem, grid, marks);
   const chartsByKey = new Map();
+  let capacity = {};
 
   function show(responses) {
     grid.classList.remove("awaited");
@@ -96,7 +101,7 @@ export function charts(sources) {
           const key = `${name} ${measure}`;
           visibleKeys.add(key);
           if (!chartsByKey.has(key)) chartsByKey.set(key, createChart(measure, name === primary.of ? "" : name.replace(`${primary.of}:`, "")));
-          chartsByKey.get(key).show(points.slice(skipped), first + skipped * seriesStep, seriesStep, primary.annotations);
+          chartsByKey.get(key).show(points.slice(skipped), first + skipped * seriesStep, seriesStep, primary.annotations, capacity[measure] || 0);
         }
       }
     }
@@ -117,14 +122,18 @@ export function charts(sources) {
       loader.refresh(PERIOD_MS);
     },
   );
-  return { element, close: () => loader.close() };
+  function setCapacity(values) {
+    if (JSON.stringify(values) !== JSON.stringify(capacity)) loader.refresh();
+    capacity = values;
+  }
+  return { element, setCapacity, close: () => loader.close() };
 }
 
-/** Groups identical crashes, and other events that are identical and simultaneous, ordered by their latest. */
+/** Groups identical crashes and releases, and other events that are identical and simultaneous, ordered by their latest. */
 function groupRepeats(marks) {
   const groups = new Map();
   for (const mark of marks) {
-    const key = JSON.stringify([mark.kind, mark.text, mark.node, mark.kind === "crash" || mark.at_s]);
+    const key = JSON.stringify([mark.kind, mark.text, mark.node, ["crash", "release"].includes(mark.kind) || mark.at_s]);
     const count = (groups.get(key)?.count ?? 0) + 1;
     groups.delete(key);
     groups.set(key, { ...mark, count });
@@ -139,7 +148,7 @@ function annotationItem(mark) {
     "li",
     { class: isBad ? "bad" : null },
     el("time", {}, clock(mark.at_s)),
-    el("span", { class: "what" }, `${mark.kind}${mark.node ? ` on ${mark.node}` : ""}: ${mark.text}${repeats}`),
+    el("span", { class: "what" }, abbreviate(`${mark.kind}${mark.node ? ` on ${mark.node}` : ""}: ${mark.text}${repeats}`)),
   );
 }
 
@@ -154,12 +163,12 @@ function createChart(measure, label) {
   let drawn = [];
   return {
     element,
-    show(points, first, step, marks) {
+    show(points, first, step, marks, capacity) {
       const now = currentValue(points);
       const top = Math.max(...points.map((point) => point ?? 0));
       setText(value, now !== null ? format(now) : measure === "requests" ? "no data" : "–");
-      setText(maximum, `max ${format(top)}`);
-      drawn = [[points], marks.map((mark) => [(mark.at_s - first) / step, mark.kind])];
+      setText(maximum, capacity ? `of ${format(capacity)}, max ${format(top)}` : `max ${format(top)}`);
+      drawn = [[points], marks.map((mark) => [(mark.at_s - first) / step, mark.kind]), capacity];
     },
     paint: () => drawChart(canvas, ...drawn),
   };
@@ -199,12 +208,12 @@ export function sparkline() {
 
 /**
  * Draws lines on a common scale, with annotations as vertical lines. The first line has the canvas's color, and
- * any other is dashed.
+ * any other is dashed. The scale reaches at least `capacity`.
  */
-export function drawChart(canvas, lines, marks = []) {
+export function drawChart(canvas, lines, marks = [], capacity = 0) {
   const { ctx, width, height, style } = resetCanvas(canvas);
   if (!width) return;
-  const top = Math.max(...lines.flat().map((point) => point ?? 0)) || 1;
+  const top = Math.max(capacity, ...lines.flat().map((point) => point ?? 0)) || 1;
   const toX = (index) => 1 + (index / Math.max(1, lines[0].length - 1)) * (width - 2);
   for (const [index, what] of marks) {
     ctx.fillStyle = style.getPropertyValue(["crash", "lost"].includes(what) ? "--bad" : "--muted");

@@ -43,6 +43,21 @@ export function fill(element, ...children) {
   restore?.();
 }
 
+/** Like `fill`, but leaves an unchanged element alone, and keeps its <details> elements open. */
+export function refill(element, ...children) {
+  const content = el("div", {}, children);
+  keepOpen(element, content);
+  if (content.innerHTML !== element.innerHTML) fill(element, [...content.childNodes]);
+}
+
+/** Opens the <details> elements in `replacement` that are open in `element`. */
+export function keepOpen(element, replacement) {
+  // A summary may contain a count.
+  const key = (summary) => summary.textContent.replaceAll(/\b\d+\b/g, "");
+  const opened = [...element.querySelectorAll("details[open] > summary")].map(key);
+  for (const summary of replacement.querySelectorAll("details > summary")) summary.parentNode.open ||= opened.includes(key(summary));
+}
+
 const FOCUSABLE = "a[href], button, input, select, textarea, summary, [tabindex]";
 
 /** Returns a key that identifies the focused element across renders, based on its text and its row. */

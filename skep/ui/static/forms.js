@@ -7,6 +7,7 @@
 
 import { apply, send } from "./api.js";
 import { el, fill, saveFocus } from "./dom.js";
+import { abbreviate, copy, mask, maskedView } from "./values.js";
 
 const dialog = document.getElementById("dialog");
 // Set while closing the dialog would lose a result that is shown only once.
@@ -28,7 +29,8 @@ export function button(offer, look = null) {
   if (!offer) return null;
   if (offer.href) return el("a", { href: offer.href, class: ["button", look].join(" ").trim() }, offer.label);
   const classes = [look, offer.change.startsWith("remove") && "removes"].filter(Boolean).join(" ");
-  return el("button", { type: "button", class: classes || null, "aria-label": offer.title, on: { click: () => openOffer(offer) } }, offer.label);
+  // With the offer in the markup, `refill` replaces a button whose parameters have changed.
+  return el("button", { type: "button", class: classes || null, "aria-label": offer.title, data: { params: JSON.stringify(offer.params) }, on: { click: () => openOffer(offer) } }, offer.label);
 }
 
 /** Closes the dialog, unless it has a result that the user has yet to save. */
@@ -126,6 +128,7 @@ function showPlan(offer, params, plan, goBack, hasChanged = false) {
   const content = [
     hasChanged ? el("p", { class: "problem", role: "alert" }, PLAN_CHANGED) : null,
     el("div", { class: "effects" }, plan.effects.map(planLine)),
+    plan.details?.lines?.length ? renderDiff(plan.details) : null,
     plan.command ? el("div", { class: "command" }, el("small", {}, "Equivalent command (you do not need to run it)"), el("code", {}, plan.command), copyButton(plan.command)) : null,
     typed?.element,
   ];
@@ -177,25 +180,34 @@ export function showLines(title, lines) {
   showResult(title, { notes: lines });
 }
 
+/** Renders the lines of a diff, without confidential values until the user asks for them. */
+function renderDiff({ lines, masked_lines: maskedLines }) {
+  const view = maskedView((shown) => el("div", { class: "effects" }, shown.map(mask).map(planLine)));
+  view.show(lines, maskedLines);
+  return view.element;
+}
+
+/** Shows the differences between two revisions in a dialog. */
+export function showDiff(title, diff) {
+  const close = el("button", {}, "Close");
+  show(step(title, diff.lines.length ? renderDiff(diff) : el("p", {}, "No differences."), [close], dismiss), close);
+}
+
 /** Renders one line of a plan, highlighting diff lines that start with "+" or "-". */
 export function planLine(text) {
   const look = { "- ": "removed", "+ ": "added" }[text.slice(0, 2)];
-  return el("p", { class: look ? `difference ${look}` : text.startsWith("warning: ") ? "warning-line" : null }, text);
+  return el("p", { class: look ? `difference ${look}` : text.startsWith("warning: ") ? "warning-line" : null }, abbreviate(text));
 }
 
 export function copyButton(text, onCopied) {
-  const copy = el("button", { type: "button", class: "small" }, "Copy");
-  copy.addEventListener("click", async () => {
-    try {
-      await navigator.clipboard.writeText(text);
-      fill(copy, "Copied");
-      onCopied?.();
-    } catch {
-      fill(copy, "Copy failed");
-    }
-    setTimeout(() => fill(copy, "Copy"), 1500);
+  const control = el("button", { type: "button", class: "small" }, "Copy");
+  control.addEventListener("click", async () => {
+    const isCopied = await copy(text);
+    fill(control, isCopied ? "Copied" : "Copy failed");
+    if (isCopied) onCopied?.();
+    setTimeout(() => fill(control, "Copy"), 1500);
   });
-  return copy;
+  return control;
 }
 
 function downloadButton(text, filename, onDownloaded) {

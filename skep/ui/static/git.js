@@ -1,8 +1,10 @@
 // The stacks that follow a Git repository: their marks on the overview, and the section on a stack's page.
 
+import { alertBox } from "./advice.js";
 import { age, byName, el, fill, pluralize, setText } from "./dom.js";
 import { buttons } from "./forms.js";
 import { poll } from "./page.js";
+import { abbreviate } from "./values.js";
 
 // With more stacks than this, the overview only counts those that are up to date.
 const MARK_LIMIT = 6;
@@ -42,19 +44,26 @@ export function gitOverview(live) {
   return { element, update };
 }
 
-/** Creates the section of a stack's page. The caller must call `close`. */
-export function gitDetails(live, name) {
-  const element = el("section", { class: "git", "aria-label": "Deploys from Git" });
+/**
+ * Creates the section of a stack's settings, or with `onlyProblems`, an alert for when it does not keep up with its
+ * repository. The caller must call `close`.
+ */
+export function gitDetails(live, name, { onlyProblems = false } = {}) {
+  const element = el("section", { class: "git", "aria-label": onlyProblems ? "Problem with Git" : "Deploys from Git" });
   const polled = el("span");
   const controls = el("div");
   const offers = poll(controls, "following", { ref: name }, (data) => buttons(data.offers), OFFERS_INTERVAL_MS);
+  let shown = null;
   function showAge() {
     const time = live.named("git", name)?.polled;
     setText(polled, time ? `${age(time)} ago` : "none");
   }
   function update() {
     const git = live.named("git", name);
+    if (shown && !isNews({ now: git, before: shown.git })) return;
+    shown = { git };
     offers.refresh();
+    if (onlyProblems) return fill(element, git?.is_interrupted ? alertBox(git.look, abbreviate(`Deploys from Git: ${git.messages?.[0] ?? git.words}.`), "", controls) : null);
     if (!git) return fill(element, controls);
     const facts = [
       ["State", state(git)],
@@ -69,7 +78,7 @@ export function gitDetails(live, name) {
       element,
       el("div", { class: "heading" }, el("h2", {}, "Deploys from Git"), controls),
       el("dl", { class: "facts" }, facts.map(([title, value]) => el("div", {}, el("dt", {}, title), el("dd", {}, value)))),
-      (git.messages ?? []).map((text) => el("p", { class: git.look === "bad" ? "problem" : null }, text)),
+      (git.messages ?? []).map((text) => el("p", { class: git.look === "bad" ? "problem" : null }, abbreviate(text))),
     );
   }
   const timer = setInterval(showAge, 1000);

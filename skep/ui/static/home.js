@@ -1,24 +1,29 @@
 // The overview page: a health summary, nodes with their tasks, services, and the event timeline.
 
+import { alertBox, nodeDownAlert } from "./advice.js";
 import { draw, sortTasks } from "./cells.js";
-import { byName, pluralize, el, fill, setText, size } from "./dom.js";
+import { byName, pluralize, el, fill, refill, setText, size } from "./dom.js";
 import { sparkline } from "./charts.js";
 import { query, createLoader } from "./api.js";
 import { gitOverview, isNews } from "./git.js";
 import { nodeView } from "./map.js";
-import { offerBar } from "./page.js";
+import { linkTo, offerBar } from "./page.js";
 import { setupChecklist } from "./setup.js";
 import { timeline } from "./timeline.js";
+import { abbreviate } from "./values.js";
 
 // Services with more tasks than this show only a count.
 const STRIP_LIMIT = 60;
 // With more services than this, the table switches to compact rows.
 const COMPACT_THRESHOLD = 15;
+// The headline counts the rest.
+const MAX_ALERTS = 2;
 const SPARKLINE_REFRESH_MS = 30_000;
 
 export function home(main, live) {
   const headline = el("h1");
   const summary = el("p", { class: "summary" });
+  const alerts = el("section", { "aria-label": "Problems" });
   const nodes = nodeView(live);
   const services = serviceTable(live, nodes.focus);
   const events = timeline(live);
@@ -28,13 +33,12 @@ export function home(main, live) {
   const setup = setupChecklist(live);
   fill(
     main,
-    el("section", { class: "headline" }, headline, summary, deployOffers.element),
-    setup.element,
-    git.element,
+    el("section", { class: "headline" }, headline, summary),
+    alerts,
     el(
       "div",
       { class: "columns" },
-      el("section", { class: "services", "aria-labelledby": "services-title" }, el("h2", { id: "services-title" }, "Services"), services.element),
+      el("section", { class: "services", "aria-labelledby": "services-title" }, el("div", { class: "heading" }, el("h2", { id: "services-title" }, "Services"), deployOffers.element), services.element),
       el(
         "div",
         { class: "right" },
@@ -42,6 +46,8 @@ export function home(main, live) {
         events.element,
       ),
     ),
+    git.element,
+    setup.element,
   );
   const update = (batch) => {
     // Each stack is polled every minute, and this page does not show when.
@@ -51,6 +57,7 @@ export function home(main, live) {
     main.classList.toggle("past", live.isPast);
     setText(headline, healthSummary(live));
     setText(summary, totals(live));
+    if (changes === null || changes.some(({ kind }) => kind === "node" || kind === "stack")) refill(alerts, renderAlerts(live));
     nodes.update(changes);
     services.update(changes);
     events.update(changes);
@@ -67,21 +74,38 @@ export function home(main, live) {
   return update;
 }
 
+/** Renders the first few nodes that are down, and the first few stacks that need attention. */
+function renderAlerts(live) {
+  const down = [...live.all("node").values()].filter((node) => node.state === "down");
+  const stacks = [...live.all("stack").values()].filter((stack) => stack.look === "bad" || stack.is_rolled_back);
+  const stackAlert = ({ name, look }) =>
+    alertBox(look, look === "bad" ? `Stack ${name} needs attention.` : `The latest release of ${name} failed, and the previous one is running.`, linkTo("stack", name, "See the cause and how to fix it"));
+  return [down.slice(0, MAX_ALERTS).map((node) => nodeDownAlert(node, true)), stacks.slice(0, MAX_ALERTS).map(stackAlert)];
+}
+
 /** Returns a one-sentence summary of the cluster's health. */
-export function healthSummary(live) {
+export const healthSummary = (live) => rateHealth(live)[1];
+
+/** Returns the severity of the cluster's health, and a one-sentence summary. */
+export function rateHealth(live) {
   const services = [...live.all("service").values()];
   const down = [...live.all("node").values()].filter((node) => node.state === "down");
   const bad = services.filter((service) => service.look === "bad");
-  const busy = services.filter((service) => service.look === "busy");
+  const busy = services.filter((service) => ["busy", "warning"].includes(service.look));
   const parts = [];
   if (bad.length) parts.push(bad.length === 1 ? `${bad[0].name} needs attention` : `${bad.length} services need attention`);
   if (down.length) parts.push(down.length === 1 ? `${down[0].name} is down` : `${down.length} nodes are down`);
   const stuck = [...live.all("git").values()].filter((git) => git.look === "bad");
   if (stuck.length) parts.push(stuck.length === 1 ? `${stuck[0].name} is not keeping up with Git` : `${stuck.length} stacks are not keeping up with Git`);
-  if (!parts.length && busy.length) parts.push(busy.length === 1 ? `${busy[0].name} is converging` : `${busy.length} services are converging`);
-  if (parts.length) return parts.join(" and ");
-  if (!live.all("node").size) return "Managers are not responding";
-  return services.length ? "All services are healthy" : "No services deployed";
+  if (parts.length) return ["bad", parts.join(" and ")];
+  if (!live.all("node").size) return ["bad", "Managers are not responding"];
+  const stacks = [...live.all("stack").values()];
+  const [releasing, failed] = [stacks.filter((stack) => stack.is_releasing), stacks.filter((stack) => stack.is_rolled_back)];
+  if (releasing.length) return ["busy", releasing.length === 1 ? `${releasing[0].name} is updating` : `${releasing.length} stacks are updating`];
+  if (failed.length) return ["warning", failed.length === 1 ? `A release of ${failed[0].name} was rolled back` : `${failed.length} releases were rolled back`];
+  if (busy.length === 1 && busy[0].look === "warning") return ["warning", `A release of ${busy[0].name} was rolled back`];
+  if (busy.length) return ["busy", busy.length === 1 ? `${busy[0].name} is converging` : `${busy.length} services are converging`];
+  return services.length ? ["good", "All services are healthy"] : ["", "No services deployed"];
 }
 
 /** Returns a line with the cluster's node, service and task counts and its leader. */
@@ -103,9 +127,9 @@ export function totals(live) {
 
 // ---------------------------------------------------------------------------------- services
 
-const RANKS = { bad: 0, busy: 1, good: 2, "": 3 };
+const RANKS = { bad: 0, warning: 1, busy: 1, good: 2, "": 3 };
 
-/** Creates the service table. In compact mode, services are grouped by stack and healthy stacks are collapsed. */
+/** Creates the service table. Services are grouped by stack, and in compact mode, healthy stacks are collapsed. */
 function serviceTable(live, focus) {
   const table = el("table", { class: "list" });
   const head = el("thead", {}, el("tr", {}, ["Service", "Tasks", "Ports", "State"].map((header) => el("th", { scope: "col" }, header))));
@@ -152,12 +176,11 @@ function serviceTable(live, focus) {
     const isDense = rows.size > COMPACT_THRESHOLD;
     const stacks = new Map();
     for (const row of shown) {
-      const key = isDense ? row.stack : "";
-      if (!stacks.has(key)) stacks.set(key, []);
-      stacks.get(key).push(row);
+      if (!stacks.has(row.stack)) stacks.set(row.stack, []);
+      stacks.get(row.stack).push(row);
     }
     const worst = (stackRows) => Math.min(...stackRows.map((row) => row.rank));
-    const order = [...stacks].sort(([a, rowsA], [b, rowsB]) => worst(rowsA) - worst(rowsB) || byName(a, b));
+    const order = [...stacks].sort(([a, rowsA], [b, rowsB]) => worst(rowsA) - worst(rowsB) || !a - !b || byName(a, b));
     const bodies = order.map(([stack, stackRows]) => {
       if (!groups.has(stack)) groups.set(stack, stackGroup(stack, () => expanded.set(stack, !groups.get(stack).isOpen), arrange));
       const group = groups.get(stack);
@@ -179,20 +202,21 @@ function serviceTable(live, focus) {
 
 /** Creates a collapsible group of rows for one stack. */
 function stackGroup(stack, toggle, arrange) {
-  const button = el("button", { type: "button", class: "fold", on: { click: () => (toggle(), arrange()) } });
+  const button = el("button", { type: "button", class: "fold", "aria-label": `Services of ${stack || "no stack"}`, on: { click: () => (toggle(), arrange()) } });
   const count = el("small");
-  const title = el("tr", { class: "stack" }, el("th", { colspan: 4, scope: "rowgroup" }, button, " ", count));
+  const title = el("tr", { class: "stack" }, el("th", { colspan: 4, scope: "rowgroup" }, button, linkTo("stack", stack) || "No stack", " ", count));
   const element = el("tbody");
   const group = {
     element,
     isOpen: true,
-    show(rows, isOpen, hasTitle) {
+    show(rows, isOpen, canCollapse) {
       group.isOpen = isOpen;
-      setText(button, `${isOpen ? "▾" : "▸"} ${stack || "no stack"}`);
+      button.hidden = !canCollapse;
+      setText(button, isOpen ? "▾" : "▸");
       button.setAttribute("aria-expanded", String(isOpen));
       const bad = rows.filter((row) => row.rank === 0).length;
       setText(count, [pluralize(rows.length, "service"), bad ? `${pluralize(bad, "problem")}` : ""].filter(Boolean).join(", "));
-      const children = [...(hasTitle ? [title] : []), ...(isOpen ? rows.map((row) => row.element) : [])];
+      const children = [title, ...(isOpen ? rows.map((row) => row.element) : [])];
       if (children.length !== element.children.length || children.some((child, index) => element.children[index] !== child)) fill(element, children);
     },
   };
@@ -250,7 +274,8 @@ function serviceRow(live, id, focus) {
       setText(name, service.name);
       name.setAttribute("href", `/service/${encodeURIComponent(service.name)}`);
       setText(count, service.count);
-      setText(status, service.words);
+      refill(status, abbreviate(service.words));
+      status.title = service.words;
       setText(imageMark, service.image_mark ?? "");
       imageMark.hidden = !service.image_mark;
       imageMark.classList.toggle("outdated", service.image_state === "outdated");

@@ -5,12 +5,13 @@ import { buttons } from "./forms.js";
 import { sortTasks } from "./cells.js";
 import { age, byName, el, fill, size } from "./dom.js";
 import { gitMark } from "./git.js";
-import { summarizeTasks, nodeStatus } from "./nodes.js";
-import { dataTable, linkTo, linksTo, offerBar } from "./page.js";
+import { nodeBadge, summarizeTasks } from "./nodes.js";
+import { badge, dataTable, linkTo, linksTo, offerBar } from "./page.js";
 import { failoverEstimate } from "./setup.js";
+import { PLACEHOLDER, maskedFile, usageMeters } from "./values.js";
 
 /** Returns all stacks, including those that are waiting for their first deploy from Git. */
-function listStacks(live) {
+export function listStacks(live) {
   const stacks = new Map([...live.all("stack").values()].map((stack) => [stack.name, stack]));
   for (const git of live.all("git").values()) stacks.set(git.name, { name: git.name, look: "", words: "Not deployed", ...stacks.get(git.name), git });
   return [...stacks.values()];
@@ -21,13 +22,14 @@ const LISTS = {
   nodes: {
     title: "Nodes",
     kind: "node",
-    parts: ["task"],
+    parts: ["task", "node_usage"],
     footer: failoverEstimate,
-    heads: ["Node", "State", "Tasks", "Address", "Labels"],
+    heads: ["Node", "State", "Tasks", "Usage", "Address", "Labels"],
     row: (live, node) => [
       linkTo("node", node.name),
-      nodeStatus(node).text || "ready",
+      nodeBadge(node),
       node.runs_tasks === false ? "manager" : summarizeTasks(sortTasks(live.tasksOf("node", node.id).values())),
+      el("div", { class: "meters" }, usageMeters(node, live.all("node_usage").get(`${node.id}/usage`))),
       node.address ?? "",
       Object.entries(node.labels ?? {}).map((label) => label.join("=")).join(", "),
     ],
@@ -37,13 +39,13 @@ const LISTS = {
     kind: "stack",
     parts: ["git"],
     items: listStacks,
-    heads: ["Stack", "State", "Services", "Revision", "Updated"],
+    heads: ["Stack", "State", "Services", "Release", "Updated"],
     extraHeads: (live) => (live.all("git").size ? ["Git"] : []),
     row: (live, stack) => [
       linkTo("stack", stack.name),
-      el("span", { data: { look: stack.look } }, el("span", { class: "words" }, stack.words)),
+      badge(stack),
       String(stack.services ?? 0),
-      stack.id ? String(stack.revision ?? 1) : "",
+      stack.id ? `#${stack.revision ?? 1}` : "",
       stack.id ? `${age(stack.updated)} ago` : "",
       ...(live.all("git").size ? [stack.git ? gitMark(stack.git) : ""] : []),
     ],
@@ -125,11 +127,13 @@ export const network = detailPage("network", "Networks", async (live, ref) => {
 export const file = detailPage("file", "Configs and secrets", async (live, ref) => {
   const { is_secret: isSecret } = live.named("file", ref) ?? {};
   const details = await query("file", isSecret ? { ref, is_secret: 1 } : { ref });
+  const content = maskedFile("Content");
+  content.show(details.content, details.content && PLACEHOLDER);
   return [
     el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
     buttons(details.offers),
     isSecret
       ? el("p", { class: "summary" }, "Only tasks that use this secret can read it.")
-      : [el("h2", {}, `Content (${size(details.size)})`), el("pre", { class: "file", tabindex: 0 }, details.content)],
+      : [el("h2", {}, `Content (${size(details.size)})`), content.element],
   ];
 });

@@ -7,9 +7,9 @@ const ALL = "all";
 const CUSTOM = "custom";
 const RANGES = [[LIVE, "Live"], ["300", "Last 5 minutes"], ["3600", "Last hour"], ["86400", "Last day"], [ALL, "All time"], [CUSTOM, "Custom range"]];
 
-/** Returns a link to the logs of one revision of the current page's service or stack. */
-export function revisionLogsLink(number) {
-  return el("a", { href: `${location.pathname}?revision=${number}#output`, "aria-label": `Logs of revision ${number}` }, "Logs");
+/** Returns a link to the logs of one revision, on the page at `path`. */
+export function revisionLogsLink(number, path = location.pathname) {
+  return el("a", { href: `${path}?revision=${number}#output`, "aria-label": `Logs of revision ${number}` }, "Logs");
 }
 
 /** Converts a timestamp to the value of a datetime-local input, or to "" if it is invalid. */

@@ -6,6 +6,7 @@ import { Backoff } from "./backoff.js";
 import { clock, el, fill, focusHeading, pluralize, setText } from "./dom.js";
 import { logFilters } from "./logfilters.js";
 import { connect } from "./login.js";
+import { abbreviate, shorten } from "./values.js";
 
 const MAX_LINES = 3000;
 const RETRY_FIRST_MS = 1000;
@@ -106,7 +107,7 @@ export function logView(live, selector) {
         "div",
         { class: line.is_stderr ? "stderr" : null, title: line.is_stderr ? "stderr" : null, data: { colour: color } },
         el("a", { href: `${LINK}${batch.task}-${line.mark}`, tabindex: -1, title: "Link to this line" }, el("time", {}, formatTime(line.time))),
-        el("b", { title: batch.node }, batch.name ?? "", batch.revision ? el("small", {}, ` rev ${batch.revision}`) : null),
+        el("b", { title: batch.node }, shorten(batch.name ?? ""), batch.revision ? el("small", {}, ` rev ${batch.revision}`) : null),
         el("span", {}, line.text ?? ""),
       );
       Object.assign(row, { time: line.time, task: batch.name ?? "" });
@@ -118,7 +119,7 @@ export function logView(live, selector) {
 
   function receive(batch) {
     setText(problem, batch.problem ?? "");
-    if (batch.notices) fill(notices, batch.notices.map((text) => el("p", { class: "warning-line" }, text)));
+    if (batch.notices) fill(notices, batch.notices.map((text) => el("p", { class: "warning-line" }, abbreviate(text))));
     keepAtEnd();
     add(batch);
     while (lines.childElementCount > MAX_LINES) lines.firstChild.remove();

@@ -1,13 +1,16 @@
 // The node detail page: status, attributes, resource usage and tasks.
 
+import { alertBox, nodeDownAlert, sentence } from "./advice.js";
 import { STATE_LABELS, sortTasks } from "./cells.js";
 import { charts } from "./charts.js";
-import { age, clock, el, fill, setText, size, table } from "./dom.js";
-import { summarizeTasks, nodeStatus } from "./nodes.js";
+import { age, clock, el, fill, refill, setText, size, table } from "./dom.js";
+import { nodeBadge, nodeStatus, summarizeTasks } from "./nodes.js";
 import { offerBar } from "./page.js";
+import { abbreviate, shorten, usageMeters } from "./values.js";
 
 export function node(main, live, ref) {
-  const status = el("p", { class: "summary" });
+  const [health, status] = [el("span"), el("p", { class: "summary" })];
+  const [alert, meters] = [el("section", { "aria-label": "Diagnosis" }), el("section", { class: "meters", "aria-label": "Current usage" })];
   const details = el("dl", { class: "facts" });
   const offers = offerBar("node-offers", { ref });
   let offeredFor = "";
@@ -16,10 +19,12 @@ export function node(main, live, ref) {
   fill(
     main,
     el("nav", { "aria-label": "Breadcrumb" }, el("a", { href: "/nodes" }, "Nodes")),
-    el("section", { class: "headline" }, el("h1", {}, ref), status, offers.element),
+    el("section", { class: "headline" }, el("div", { class: "heading" }, el("div", { class: "title" }, el("h1", {}, ref), health), offers.element), status),
+    alert,
+    meters,
     el("section", {}, details),
-    usage.element,
     el("section", {}, el("h2", {}, "Tasks"), table(["Task", "State", "Revision", "Since", "Message"], tasks)),
+    usage.element,
   );
 
   function update() {
@@ -34,7 +39,12 @@ export function node(main, live, ref) {
     if (offeredFor && offeredFor !== state) offers.refresh();
     offeredFor = state;
     const jobs = runningJobs.length ? `waiting for jobs until ${clock(doc.jobs_end)}: ${runningJobs.map((task) => task.name).join(", ")}` : "";
-    setText(status, [nodeStatus(doc).text || "ready", jobs, doc.message, ...(doc.outage_details ?? []), ...(doc.conflicts ?? []), ...(doc.path_problems ?? []), doc.disk_alert, summarizeTasks(nodeTasks)].filter(Boolean).join("  ·  "));
+    fill(health, nodeBadge(doc));
+    setText(status, [summarizeTasks(nodeTasks), jobs, doc.message].filter(Boolean).join("  ·  "));
+    const problems = [...(doc.outage_details ?? []), ...(doc.conflicts ?? []), ...(doc.path_problems ?? []), doc.disk_alert].filter(Boolean);
+    refill(alert, doc.state === "down" ? nodeDownAlert(doc) : problems.map((text) => alertBox(nodeStatus(doc).look, sentence(text))));
+    refill(meters, usageMeters(doc, live.all("node_usage").get(`${doc.id}/usage`)));
+    usage.setCapacity({ cpu: doc.cpus, memory: doc.memory_bytes, disk: doc.disk_bytes });
     const attributes = {
       Address: doc.address,
       Duplicates: doc.duplicates?.length ? `${doc.duplicates.join(", ")}; resolve with "skep node resolve-duplicate --keep duplicate" or "skep node resolve-duplicate --keep original"` : "",
@@ -64,10 +74,10 @@ function row(live, task) {
   return el(
     "tr",
     { data: { look: task.look } },
-    el("th", { scope: "row" }, el("a", { href: `/service/${encodeURIComponent(owner)}` }, task.name)),
+    el("th", { scope: "row" }, el("a", { href: `/service/${encodeURIComponent(owner)}` }, shorten(task.name))),
     el("td", {}, el("span", { class: `look ${task.look}` }, STATE_LABELS[task.look])),
     el("td", {}, String(task.revision ?? 0)),
     el("td", {}, age(task.since ?? 0)),
-    el("td", { class: "message" }, task.error ?? ""),
+    el("td", { class: "message" }, abbreviate(task.error ?? "")),
   );
 }

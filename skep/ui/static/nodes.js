@@ -1,8 +1,10 @@
 // The node grid: one box per node, containing its tasks.
 
 import { STATE_LABELS, draw, sortTasks, taskAt } from "./cells.js";
-import { byName, el, fill, setText, size } from "./dom.js";
+import { byName, el, fill, setText } from "./dom.js";
 import { motion } from "./motion.js";
+import { badge } from "./page.js";
+import { usageMeters } from "./values.js";
 
 // Animations start in batches, because ten cost the browser no more than one and are as easy to follow.
 const ANIMATION_BATCH_MS = 1800;
@@ -186,18 +188,13 @@ function nodeBox(live, id, options) {
       element.dataset.look = state.look;
       element.classList.toggle("manager", doc?.runs_tasks === false);
       canvas.setAttribute("aria-label", summarizeTasks(tasks));
-      const usage = live.all("node_usage").get(`${id}/usage`);
-      fill(metrics, usage ? [metric("CPU", (usage.cpu ?? 0).toFixed(1)), metric("free memory", size(usage.memory_free ?? 0)), metric("used disk", size(usage.disk_used ?? 0))] : []);
+      fill(metrics, usageMeters(doc, live.all("node_usage").get(`${id}/usage`)));
       link.title = `${doc?.name ?? ""} ${state.text}`.trim();
     },
     draw: (width) => {
       if (width) draw(canvas, tasks, { width, ...options() });
     },
   };
-}
-
-function metric(name, text) {
-  return el("span", {}, el("small", {}, name), text);
 }
 
 /** Returns a node's status text and severity. The text is empty if there is nothing to report. */
@@ -220,6 +217,12 @@ export function nodeStatus(node) {
   if (manager?.role === "leader") return { look: "", text: "leader" };
   if (manager?.lag) return { look: "", text: `${manager.lag} entries behind` };
   return { look: "", text: "" };
+}
+
+/** Renders a node's status. */
+export function nodeBadge(node) {
+  const { look, text } = nodeStatus(node);
+  return badge({ look: look || "good", words: text || "ready" });
 }
 
 /** Summarizes tasks by state: "4 running, 1 starting". */

@@ -2,13 +2,14 @@
 
 import { rowButtons } from "./forms.js";
 import { ago, linkTo, polledPage, section, status } from "./page.js";
+import { copyable } from "./values.js";
 
 const OPERATIONS_POLL_INTERVAL_MS = 1000;
 
 function operationTable(title, rows, emptyText) {
   const cells = (row) => [
     row.title,
-    row.id,
+    copyable(row.id),
     linkTo("stack", row.stack),
     row.author,
     row.started ? ago(row.started) : "",

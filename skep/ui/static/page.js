@@ -1,8 +1,9 @@
 // The parts that pages share: polling, sections, tables and their cells.
 
 import { createLoader, query } from "./api.js";
-import { age, el, fill, focusHeading, table } from "./dom.js";
+import { age, el, fill, focusHeading, keepOpen, table } from "./dom.js";
 import { buttons } from "./forms.js";
+import { abbreviate } from "./values.js";
 
 const POLL_INTERVAL_MS = 5000;
 
@@ -10,7 +11,12 @@ const POLL_INTERVAL_MS = 5000;
 export const ago = (time) => (time ? el("span", { title: new Date(time * 1000).toLocaleString() }, `${age(time)} ago`) : "never");
 
 /** Renders a status. `look` is "good", "busy", "warning", "bad" or "". */
-export const status = ([look, text]) => el("span", { data: { look } }, el("span", { class: "words" }, text));
+export const status = ([look, text]) => el("span", { data: { look } }, el("span", { class: "words" }, abbreviate(text)));
+
+/** Renders the status of a live stack or service in a few words. The diagnosis has the reason. */
+export function badge(doc) {
+  return doc?.words ? el("span", { class: "badge", title: doc.words }, status([doc.look, doc.words.split(/[:;] /)[0]])) : "";
+}
 
 /** Returns a link to an object's detail page. */
 export function linkTo(kind, name, text = name) {
@@ -21,9 +27,10 @@ export function linksTo(kind, names) {
   return (names ?? []).flatMap((name, index) => [index ? ", " : "", linkTo(kind, name)]);
 }
 
-/** Creates a table from rows of cells. The first cell of each row is its header. */
+/** Creates a table from rows of cells. The first cell of each row is its header. Identifiers are shortened. */
 export function dataTable(heads, rows) {
-  const row = (values) => el("tr", {}, values.map((cell, index) => (index ? el("td", {}, cell) : el("th", { scope: "row" }, cell))));
+  const shorten = (cell) => (cell && typeof cell === "string" ? abbreviate(cell) : cell);
+  const row = (values) => el("tr", {}, values.map(shorten).map((cell, index) => (index ? el("td", {}, cell) : el("th", { scope: "row" }, cell))));
   return table(heads, el("tbody", {}, rows.map(row)));
 }
 
@@ -56,8 +63,7 @@ export function poll(container, endpoint, params, render, intervalMs = POLL_INTE
     const key = JSON.stringify(data) + content.textContent;
     if (key === lastKey) return;
     lastKey = key;
-    const opened = [...container.querySelectorAll("details[open] > summary")].map((summary) => summary.textContent);
-    for (const summary of content.querySelectorAll("details > summary")) summary.parentNode.open ||= opened.includes(summary.textContent);
+    keepOpen(container, content);
     fill(container, [...content.childNodes]);
   }
 

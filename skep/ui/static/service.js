@@ -1,16 +1,18 @@
 // The service detail page: diagnosis, tasks, logs and revisions.
 
-import { finding } from "./advice.js";
+import { diagnosis } from "./advice.js";
 import { query, createLoader } from "./api.js";
-import { button, rowButtons, showLines } from "./forms.js";
+import { button, rowButtons, showDiff } from "./forms.js";
 import { canaryView } from "./canary.js";
 import { STATE_LABELS } from "./cells.js";
-import { age, pluralize, el, fill, setText, size, table } from "./dom.js";
+import { age, pluralize, el, fill, refill, setText, size, table } from "./dom.js";
 import { charts } from "./charts.js";
 import { portLinks } from "./home.js";
-import { linkTo, nextRun } from "./page.js";
+import { badge, linkTo, nextRun } from "./page.js";
 import { revisionLogsLink } from "./logfilters.js";
 import { logView } from "./logs.js";
+import { rolloutCard } from "./rollout.js";
+import { abbreviate, imageName, maskedFile } from "./values.js";
 
 const RETRY_MS = 3000;
 // Poll as well, because a slowdown shows up in metrics without any change event.
@@ -19,10 +21,11 @@ const PERIOD_MS = 15_000;
 const MAX_FINISHED_TASKS = 3;
 
 export function service(main, live, ref) {
-  const title = el("h1", {}, ref);
+  const health = el("span");
   const status = el("p", { class: "summary" });
   const actions = el("div", { class: "buttons" });
   const findings = el("section", { "aria-label": "Diagnosis" });
+  const rollout = el("section", { "aria-label": "Release in progress" });
   const autoscaling = el("section", { "aria-label": "Autoscaling" });
   const tasks = el("tbody");
   const older = el("details", {}, el("summary"), el("div"));
@@ -30,24 +33,25 @@ export function service(main, live, ref) {
   const problem = el("p", { class: "problem", role: "alert" });
   const logContainer = el("div");
   const attributes = el("dl", { class: "facts" });
-  const settings = el("pre", { class: "file", tabindex: 0, "aria-label": "Settings" });
+  const settings = maskedFile("Settings");
   const parts = el("nav", { "aria-label": "On this page", class: "parts" });
   const usage = charts([["services", ref], ["hosts", ref], ["protocols", ref], ["ports", ref]]);
   const canary = canaryView(live, ref);
   const stack = live.named("service", ref)?.stack;
   fill(
     main,
-    el("nav", { "aria-label": "Breadcrumb" }, el("a", { href: "/" }, "Overview"), stack ? [" / ", linkTo("stack", stack)] : null),
-    el("section", { class: "headline" }, title, status, actions, problem, parts),
-    canary.element,
+    el("nav", { "aria-label": "Breadcrumb" }, stack ? linkTo("stack", stack) : el("a", { href: "/" }, "Overview")),
+    el("section", { class: "headline" }, el("div", { class: "heading" }, el("div", { class: "title" }, el("h1", {}, ref), health), actions), status, problem),
     findings,
-    el("section", { "aria-label": "Details" }, attributes),
+    rollout,
+    canary.element,
+    el("section", { "aria-label": "Details" }, attributes, parts),
     autoscaling,
     logContainer,
     el("section", { id: "tasks" }, el("h2", {}, "Tasks"), table(TASK_HEADS, tasks), older),
     usage.element,
-    el("section", { id: "revisions" }, el("h2", {}, "Revisions"), table(["Revision", "Created", "Image", "Outcome", "Changes", ""], revisions)),
-    el("section", { id: "settings" }, el("h2", {}, "Settings (stack file format)"), settings),
+    el("section", { id: "revisions" }, el("h2", {}, "Releases"), table(["Release", "Created", "Image", "Outcome", "Changes", ""], revisions)),
+    el("section", { id: "settings" }, el("h2", {}, "Settings (stack file format)"), settings.element),
   );
   let logs;
   let renderedKey = "";
@@ -55,17 +59,21 @@ export function service(main, live, ref) {
   function show(details) {
     loader.refresh(PERIOD_MS);
     fill(problem);
-    setText(status, details.summary);
+    // The badge has the verdict.
+    setText(status, details.summary.replace(/; (not converged|converged(, with warnings)?|updating)(?=;|$)/, ""));
     const doc = live.named("service", ref);
+    fill(health, badge(doc));
+    refill(findings, diagnosis(doc, details));
+    refill(rollout, rolloutCard(live, details));
+    usage.setCapacity({ cpu: (details.spec.task?.limits?.cpu_nano / 1e9) * doc?.running, memory: details.spec.task?.limits?.memory_bytes * doc?.running });
     showAutoscaling(autoscaling, details.autoscaling ?? []);
     // Skip rendering if nothing has changed, which also preserves focus.
-    const renderKey = JSON.stringify({ ...details, summary: "", autoscaling: [], ports: doc?.ports, image: describeImage(doc), next: details.job && nextRun(details.job.next) });
+    const renderKey = JSON.stringify({ ...details, summary: "", autoscaling: [], alert: null, findings: [], ports: doc?.ports, image: describeImage(doc), next: details.job && nextRun(details.job.next) });
     if (renderKey === renderedKey) return;
     renderedKey = renderKey;
     fill(actions, details.offers.map((offer) => button(offer)));
-    fill(findings, details.findings.map((item) => finding(item, details.can_read_logs ? details.name : "")));
     fill(attributes, renderAttributes(live, doc, details));
-    setText(settings, details.settings);
+    settings.show(details.settings, details.masked_settings);
     const finished = details.tasks.filter(isFinished).sort((a, b) => b.since - a.since);
     const collapsed = finished.splice(MAX_FINISHED_TASKS);
     fill(tasks, [...details.tasks.filter((task) => !isFinished(task)), ...finished].map(taskRow));
@@ -73,7 +81,7 @@ export function service(main, live, ref) {
     setText(older.firstChild, pluralize(collapsed.length, "earlier task"));
     fill(older.lastChild, table(TASK_HEADS, el("tbody", {}, collapsed.map(taskRow))));
     fill(revisions, details.revisions.map((revision) => revisionRow(ref, revision, details.can_read_logs)));
-    const shownParts = { output: details.can_read_logs && "Logs", tasks: "Tasks", revisions: "Revisions", settings: "Settings" };
+    const shownParts = { output: details.can_read_logs && "Logs", tasks: "Tasks", revisions: "Releases", settings: "Settings" };
     fill(parts, Object.entries(shownParts).map(([id, text]) => text && el("a", { href: `#${id}` }, text)));
     if (!logs && details.can_read_logs) {
       logs = logView(live, { service: ref });
@@ -115,7 +123,7 @@ function showAutoscaling(section, [policy, ...decisions]) {
   fill(section, policy ? [el("h2", {}, "Autoscaling"), el("p", {}, policy), el("ul", {}, decisions.map((text) => el("li", {}, text)))] : null);
 }
 
-/** Renders a service's stack, addresses and main settings. */
+/** Renders a service's addresses and main settings. */
 function renderAttributes(live, doc, { spec, job }) {
   const run = spec.task?.run ?? {};
   const specLimits = spec.task?.limits ?? {};
@@ -126,14 +134,12 @@ function renderAttributes(live, doc, { spec, job }) {
     specLimits.memory_bytes ? size(specLimits.memory_bytes) : "",
   ];
   const attributes = {
-    Stack: doc?.stack ? linkTo("stack", doc.stack) : "",
     Schedule: job?.schedule,
     "Next run": job && nextRun(job.next),
     Ports: doc?.ports?.length ? portLinks(live, doc) : "",
     Hostnames: hosts.map((host) => el("a", { href: `http://${host}/`, target: "_blank", rel: "noreferrer" }, host)),
-    Image: run.image,
-    "Image status": doc?.image_state === "outdated" ? el("span", { class: "outdated" }, describeImage(doc)) : describeImage(doc),
-    Command: [...(run.command ?? []), ...(run.args ?? [])].join(" "),
+    Image: imageName(run.image),
+    "Image status": doc?.image_state === "outdated" ? el("span", { class: "outdated" }, abbreviate(describeImage(doc))) : describeImage(doc),
     Limits: limits.filter(Boolean).join(", "),
     Placement: (spec.task?.placement?.constraints ?? []).join(", "),
     Mounts: mounts.join(", "),
@@ -157,27 +163,27 @@ function taskRow(task) {
   return el(
     "tr",
     { data: { look: task.look } },
-    el("th", { scope: "row" }, task.name),
+    el("th", { scope: "row" }, abbreviate(task.name)),
     el("td", {}, el("span", { class: `look ${task.look}` }, STATE_LABELS[task.look]), task.is_leader ? " (leader)" : null),
     el("td", {}, task.node ? el("a", { href: `/node/${encodeURIComponent(task.node)}` }, task.node) : ""),
     el("td", {}, String(task.revision)),
     el("td", {}, age(task.since)),
-    el("td", { class: "message" }, task.error),
+    el("td", { class: "message" }, abbreviate(task.error)),
     el("td", {}, el("div", { class: "buttons" }, task.has_terminal ? el("a", { href: `/terminal/${task.id}` }, "Terminal") : null, rowButtons(task.offers))),
   );
 }
 
 function revisionRow(ref, revision, canReadLogs) {
   const compare = async () => {
-    const { old, new: number, lines } = await query("diff", { ref, new: revision.number });
-    showLines(`Revision ${old} to ${number}`, lines.length ? lines : ["No differences."]);
+    const diff = await query("diff", { ref, new: revision.number });
+    showDiff(`Revision ${diff.old} to ${diff.new}`, diff);
   };
   return el(
     "tr",
     {},
-    el("th", { scope: "row" }, String(revision.number), revision.is_present ? el("span", { class: "tag" }, "current") : null),
-    el("td", {}, `${age(revision.created)} ago`),
-    el("td", {}, revision.image),
+    el("th", { scope: "row" }, el("div", { class: "prose" }, el("strong", {}, `#${revision.number} ${revision.message}`))),
+    el("td", {}, `${age(revision.created)} ago`, revision.author && ` by ${revision.author}`),
+    el("td", {}, imageName(revision.image)),
     el("td", {}, revision.outcome ?? ""),
     el("td", {}, revision.what),
     el("td", {}, el("div", { class: "buttons" }, canReadLogs ? revisionLogsLink(revision.number) : null, revision.can_compare ? el("button", { class: "small", on: { click: compare } }, "Compare") : null, rowButtons(revision.offers))),

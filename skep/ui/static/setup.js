@@ -1,5 +1,6 @@
 // The overview's production checklist, whose dismissal is stored in the browser, and the failover estimate.
 
+import { sentence } from "./advice.js";
 import { el, focusHeading } from "./dom.js";
 import { buttons } from "./forms.js";
 import { dataTable, linkTo, poll } from "./page.js";
@@ -34,10 +35,13 @@ export function setupChecklist(live) {
       element.hidden = true;
       focusHeading(document.getElementById("main"));
     };
-    return [
-      el("div", { class: "heading" }, el("h2", {}, `Production checklist (${done} of ${steps.length} passed)`), el("button", { class: "small", on: { click: dismiss } }, "Dismiss")),
+    return el(
+      "details",
+      {},
+      el("summary", {}, el("h2", {}, `Production checklist (${done} of ${steps.length} passed)`)),
       el("ol", {}, steps.map(renderStep)),
-    ];
+      el("button", { class: "small", on: { click: dismiss } }, "Dismiss"),
+    );
   });
   return { element, close: loader.close };
 }
@@ -46,7 +50,6 @@ export function setupChecklist(live) {
 export function failoverEstimate(live) {
   const element = el("section", { class: "failover", "aria-label": "Failover", hidden: live.me.role !== "admin" });
   if (element.hidden) return { element, close() {} };
-  const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
   const render = ({ rows, remedies, notes }) => [
     el("h2", {}, "If a node is lost"),
     rows.length ? dataTable(["Node", "Stops", "Downtime", "Cause"], rows.map(([node, ...cells]) => [linkTo("node", node), ...cells])) : null,

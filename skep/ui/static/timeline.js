@@ -3,6 +3,7 @@
 
 import { resetCanvas } from "./cells.js";
 import { clock, el, fill, setText } from "./dom.js";
+import { abbreviate, shorten } from "./values.js";
 
 const HOUR_S = 3600;
 const LINES = 8;
@@ -106,14 +107,14 @@ export function timeline(live) {
 function entry(event) {
   const kind = ["node", "service"].includes(event.object_kind) ? event.object_kind : "";
   const target = kind ? event.name : event.service;
-  const subject = event.object_kind === "task" ? event.name : `${event.object_kind} ${event.name}`;
+  const subject = shorten(event.object_kind === "task" ? event.name : `${event.object_kind} ${event.name}`);
   return el(
     "li",
     { class: event.is_failure ? "bad" : null },
     el("time", {}, clock(event.time)),
     target ? el("a", { href: `/${kind || "service"}/${encodeURIComponent(target)}` }, subject) : el("span", {}, subject),
     event.node && event.object_kind === "task" ? el("span", { class: "where" }, `on ${event.node}`) : null,
-    el("span", { class: "what" }, event.message),
+    el("span", { class: "what" }, abbreviate(event.message)),
   );
 }
 

@@ -70,6 +70,14 @@ export const volumes = volumePage(
   (data) => section("", HEADS, data.volumes.map((row) => volumeCells(row)), "There are no volumes. A service creates one when it first mounts it."),
 );
 
+/** Shows the volumes of one stack in a container. Returns {close}. */
+export function stackVolumes(container, live, stack) {
+  const listRows = (data) => data.volumes.filter((row) => row.stack === stack);
+  const withoutStack = (cells) => cells.toSpliced(HEADS.indexOf("Stack"), 1);
+  const render = (data) => section("Volumes", withoutStack(HEADS), listRows(data).map((row) => withoutStack(volumeCells(row))), "This stack has no volumes.");
+  return volumePage("volumes", () => null, listRows, render)(container, live);
+}
+
 function recoverySection({ services, volumes: names, notes, choices }) {
   const cells = (choice) => [el("div", { class: "prose" }, choice.text), rowButtons(choice.offers)];
   return el(

@@ -13,7 +13,7 @@ import pytest
 from skep import client, explain
 from skep.client import Cluster
 from skep.domain.rows.users import UserRole
-from skep.ui import changes, details
+from skep.ui import changes, diagnosis
 from skep.ui.calls import BadRequest, Change, Params, Plan, Result
 from skep.ui.changes import CHANGES, plan_or_apply
 from tests.support.inprocess import ADDRESSES, InProcessCluster
@@ -60,7 +60,7 @@ def test_stack_is_stopped_and_started(cluster: InProcessCluster) -> None:
         plan = await plan_and_apply(sdk, "stop-stack", ref="shop")
         assert (plan["command"], plan["result"]["notes"]) == ("skep stop -p shop", [])
         assert await list_stopped(sdk) == {"shop_db", "shop_web", "shop_report"}
-        assert await list_labels(sdk, "stack", "shop") == {"Edit", "Start", "Restart", "Remove"}
+        assert await list_labels(sdk, "stack", "shop") == {"Edit", "Start", "Restart"}
         with pytest.raises(BadRequest, match="nothing to stop"):
             await plan_or_apply(sdk, "stop", {"ref": "shop_web"})
         with pytest.raises(BadRequest, match="start it instead"):
@@ -208,5 +208,5 @@ def test_confirmation_must_be_typed(
 def test_every_suggested_action_has_a_button() -> None:
     sources = "".join(path.read_text() for path in Path(explain.__file__).parent.glob("*.py"))
     suggested = set(re.findall(r'\bcommand\(\s*(?:f?"[^"]*"|line),\s*"([a-z-]+)"', sources))
-    assert {"promote", "run-job"} <= suggested <= {*details.LABELS, *details.LINKS}
-    assert details.LABELS.keys() <= CHANGES.keys()
+    assert {"promote", "run-job"} <= suggested <= {*diagnosis.LABELS, *diagnosis.LINKS}
+    assert diagnosis.LABELS.keys() <= CHANGES.keys()

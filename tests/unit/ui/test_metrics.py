@@ -49,7 +49,7 @@ def test_node_usage() -> None:
     values = {"cpu": 1.52, "memory": 3 * GIB, "disk": 20 * GIB}
     node = Usage(nodes=[series("w1", *item) for item in values.items()]).for_node(NODE)
     assert node is not None
-    assert (node.cpu, node.memory_free, node.disk_used) == (1.5, 5 * GIB, 20 * GIB)
+    assert (node.cpu, node.memory, node.disk_used) == (1.5, 3 * GIB, 20 * GIB)
 
 
 def test_no_usage_without_recent_samples() -> None:

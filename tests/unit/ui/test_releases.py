@@ -202,10 +202,12 @@ def test_too_little_data_is_not_a_rate(shell: Shell) -> None:
     assert read("canary", ref="shop_web") == {}
     deploy(shell, CANARY % 2)
     page = read("canary", ref="shop_web")
-    assert [offer["label"] for offer in list_offers(page)] == ["Promote", "Abort"]
     assert [side["error_ratio"] for side in page["sides"]] == [None, None]
     assert page["hints"] == ["to test it: canary.shop_web on its networks"]
-    assert not read("service", ref="shop_web")["findings"]
+    for data in (read("service", ref="shop_web"), read("stack", ref="shop")):
+        assert data["alert"] is None
+        assert [offer["label"] for offer in list_offers(data["rollout"])] == ["Promote", "Abort"]
+        assert "Roll back" not in [offer["label"] for offer in list_offers(data)]
     service = shell.cluster.service("shop_web")
     assert service.update is not None
     points = {

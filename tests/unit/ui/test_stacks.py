@@ -189,7 +189,7 @@ configs: {note: {content: a}}
         await plan_and_apply(sdk, "deploy", file=later, prune=True)
         await sdk.stacks.wait("shop", timeout_s=60)
         page = await details.stack(sdk, {"ref": "shop"})
-        assert (page.revision, page.findings) == (2, [])
+        assert (page.revision, page.findings) == (2, ())
         assert [
             (revision.number, revision.what, revision.can_return) for revision in page.revisions
         ] == [
@@ -206,10 +206,8 @@ configs: {note: {content: a}}
             "shop_web will be updated and its tasks replaced",
             "shop_api will be removed and its tasks stopped",
             "warning: this will interrupt shop_web",
-            "shop_web:",
-            "- command: crash",
-            "+ command: serve",
         )
+        assert result["details"]["lines"] == ["shop_web:", "- command: crash", "+ command: serve"]
         await plan_and_apply(sdk, "rollback-stack", ref="shop")
         await sdk.stacks.wait("shop", timeout_s=60)
         names = [view.service.name for view in await sdk.services.list()]

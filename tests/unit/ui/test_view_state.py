@@ -135,7 +135,7 @@ def test_stack_status_follows_its_services() -> None:
         return (stacks[0].look, stacks[0].words, stacks[0].services) if stacks else None
 
     assert stack_with(Phase.STARTING) == ("busy", "Converging: web", 1)
-    assert stack_with(Phase.CONVERGED) == ("good", "Converged", 1)
+    assert stack_with(Phase.CONVERGED) == ("good", "Healthy", 1)
     assert stack_with(Phase.CONVERGED) is None
     # A stack is removed before its services.
     state.apply(WatchEvent(version=4, action=WatchAction.REMOVE, stack=replace(row, version=4)))

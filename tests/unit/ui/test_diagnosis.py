@@ -1,0 +1,124 @@
+"""What the pages of a stack and a service show during and after a release."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+
+from skep import client
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.users import UserRole
+from skep.ui.changes import plan_or_apply
+from tests.support.inprocess.agents import Exit, Hold
+from tests.support.inprocess.cluster import ADDRESSES
+from tests.support.inprocess.shell import Shell
+from tests.support.ui import list_offers, read_page
+
+PAGES = [("stack", "shop"), ("service", "shop_web")]
+
+
+def deploy(shell: Shell, release: int, *flags: str, **update: object) -> None:
+    web = {
+        "command": f"serve --token=secret{release}",
+        "environment": {"PASSWORD": f"secret{release}"},
+        "deploy": {"replicas": 3, "update_config": update},
+    }
+    services = {
+        "web": web,
+        "mail": {"command": f"send {release}", "depends_on": ["web"]},
+        "db": {"command": "store", "volumes": ["data:/data"]},
+    }
+    file = shell.file(json.dumps({"services": services, "volumes": {"data": {}}}))
+    shell.skep(f"stack deploy -c {file} shop", "-m", f"Change {release}", *flags)
+
+
+def read(name: str, ref: str, role: UserRole = UserRole.ADMIN, **params: object) -> Any:
+    return asyncio.run(read_page(client.connect(ADDRESSES), name, role, ref=ref, **params))
+
+
+def list_labels(data: object) -> list[str]:
+    return [offer["label"] for offer in list_offers(data)]
+
+
+@pytest.mark.parametrize(("page", "ref"), PAGES)
+def test_release_is_diagnosed_only_once_it_is_slow(shell: Shell, page: str, ref: str) -> None:
+    deploy(shell, 1)
+    assert (read(page, ref)["rollout"], read(page, ref)["alert"]) == (None, None)
+    shell.cluster.agents.script("shop_web", Hold(), revision=2)
+    deploy(shell, 2, "-d")
+    shell.cluster.advance(30)
+    data = read(page, ref)
+    assert (data["rollout"]["revision"], data["alert"]) == (2, None)
+    assert data["findings"], "the details are still available"
+    assert list_labels(data["rollout"]) == ["Roll back"]
+    assert not list_offers(read(page, ref, UserRole.VIEWER))
+    shell.cluster.advance(40)
+    data = read(page, ref)
+    assert data["alert"]["message"].startswith("shop_web.1: ")
+    assert list_labels(data).count("Roll back") == 1
+
+
+def test_configured_delay_is_not_slow(shell: Shell) -> None:
+    deploy(shell, 1)
+    deploy(shell, 2, "-d", delay="10m")
+    shell.cluster.advance(120)
+    data = read("stack", "shop")
+    assert data["alert"] is None
+    assert data["rollout"]["services"] == {
+        "shop_web": "",
+        "shop_mail": "waiting for shop_web to start",
+    }
+
+
+@pytest.mark.parametrize(("page", "ref"), PAGES)
+@pytest.mark.parametrize(
+    ("action", "outcome", "labels"),
+    [("rollback", "was rolled back", []), ("pause", "is paused", ["Resume update", "Roll back"])],
+)
+def test_failed_release_has_one_sentence_and_one_set_of_actions(
+    shell: Shell, page: str, ref: str, action: str, outcome: str, labels: list[str]
+) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_web", Exit(3), revision=2)
+    deploy(shell, 2, failure_action=action)
+    data = read(page, ref)
+    assert data["alert"]["message"].startswith(f"release #2 {outcome}: shop_web.1: ")
+    assert "skep " not in data["alert"]["remedy"]
+    assert [label for label in list_labels(data) if label.startswith(("Resume", "Roll"))] == labels
+    if action == "rollback":
+        names = [row["message"] for row in data["revisions"]]
+        assert names == ["Rollback to #1 Change 1", "Change 2", "Change 1"]
+
+
+@pytest.mark.parametrize(("page", "ref"), [("stack", "shop"), ("service", "shop_db")])
+def test_lost_node_is_named_as_the_cause(shell: Shell, page: str, ref: str) -> None:
+    deploy(shell, 1)
+    node_id = shell.cluster.task("shop_db.1").node_id
+    (name,) = (node.name for node in shell.cluster.all(Node) if node.id == node_id)
+    shell.cluster.kill_node(name)
+    shell.cluster.advance(10)
+    assert read(page, ref)["alert"]["message"] == (
+        f"shop_db is not running, because node {name} is down"
+    )
+
+
+def test_masked_forms_have_no_confidential_value(shell: Shell) -> None:
+    deploy(shell, 1)
+    deploy(shell, 2)
+    stack, service = read("stack", "shop"), read("service", "shop_web")
+    diff = read("diff", "shop_web")
+    plan: Any = asyncio.run(
+        plan_or_apply(client.connect(ADDRESSES), "rollback-stack", {"ref": "shop"})
+    )
+    for whole in (stack.pop("file"), service.pop("settings"), diff.pop("lines")):
+        assert "secret2" in str(whole)
+    assert "+ environment.PASSWORD: secret1" in plan["details"].pop("lines")
+    assert "+ environment.PASSWORD: [skep:redacted]" in diff["masked_lines"]
+    # The form of "Edit" needs the environment.
+    del service["offers"]
+    for rest in (stack, service, diff, plan):
+        assert "secret1" not in str(rest)
+        assert "secret2" not in str(rest)
