@@ -28,7 +28,7 @@ DEADLINE_S = 1800.0
 POLL_S = 0.02
 FIRST, NEXT = "first backup", "next backup, 1% of the files changed"
 SYNCED, UNSYNCED = "restore, restic followed by sync", "restore, restic without sync"
-MAX_RATIOS = {FIRST: 1.2, NEXT: None, SYNCED: 1.2, UNSYNCED: None}
+MAX_RATIOS = {FIRST: 1.2, NEXT: 1.2, SYNCED: 1.2, UNSYNCED: None}
 
 
 class Trial:

@@ -19,7 +19,7 @@ import msgspec
 
 from bench.net.load import missing, process_group
 from bench.net.manager import Plan, create_identities
-from bench.net.underload import BY_VIP, Outcome
+from bench.net.underload import Outcome
 from bench.net.updates import MANAGER, MANAGER_PORT, NODES, clean, run_manager
 from bench.report import Effort, Row, at_most, failed, run, skipped
 from skep.netproxy.kernel.vips.adapters import bpf_vips, nft_vips
@@ -92,7 +92,7 @@ def _rows(mode: str, outcome: Outcome) -> Iterator[Row]:
     name = f"{outcome.case}, {mode}, {outcome.changes} changes"
     yield Row(f"{name}: connections", "", outcome.connections)
     per_s = Row(f"{name}: new connections", "1/s", outcome.per_s)
-    if mode == BPF and outcome.case == BY_VIP:
+    if mode == BPF:
         per_s = replace(per_s, aim=f">= {PER_S:g}", is_ok=outcome.per_s >= PER_S)
     yield per_s
     failed = sum(map(int, COUNTS.findall(outcome.failed)))

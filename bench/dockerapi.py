@@ -97,7 +97,9 @@ def measure(effort: Effort) -> Iterator[Row]:
             yield _with_peer(row, None if peer is None else percentile(peer, 0.99) * 1e3)
         yield from _small(ours, theirs, count)
         yield _writes(cluster, directory, effort.select(100, 20, 1))
-        yield Row("memory (PSS), relative to before the requests", "", _pss_mb(pid) / before)
+        yield at_most(
+            "memory (PSS), relative to before the requests", "", _pss_mb(pid) / before, 1.25
+        )
 
 
 def _with_peer(row: Row, peer: float | None) -> Row:
@@ -181,7 +183,7 @@ def _writes(cluster: sync.Cluster, directory: Path, count: int) -> Row:
             ratios.append(percentile(_write(cluster, count), 0.5) / alone)
             is_polling.clear()
     ratio = percentile(ratios, 0.5)
-    return Row(f"write latency at {POLLS_PER_S} requests/s, relative to idle", "", ratio)
+    return at_most(f"write latency at {POLLS_PER_S} requests/s, relative to idle", "", ratio, 1.2)
 
 
 @contextmanager

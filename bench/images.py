@@ -19,7 +19,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.report import Effort, Row, at_most, paired, run, skipped
+from bench.report import Effort, Row, at_most, paired, run, skipped, with_max_ratio
 from skep.client import FailedPrecondition
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.engines import DOCKER_28, EngineKind
@@ -135,8 +135,12 @@ def _compare_releases(shop: Shop, rounds: int) -> Iterator[Row]:
     yield from _bytes("release", ours)
     first_node = [release.first_s for release in ours], [first for first, _ in theirs]
     all_nodes = [release.last_s for release in ours], [last for _, last in theirs]
-    for name, pair in (("one node", first_node), ("three nodes", all_nodes)):
-        yield paired(Row(f"release available on {name}", "s", 0.0, PEER), *pair)
+    for name, pair, max_ratio in (
+        ("one node", first_node, 1 / 5),
+        ("three nodes", all_nodes, 1 / 15),
+    ):
+        row = paired(Row(f"release available on {name}", "s", 0.0, PEER), *pair)
+        yield with_max_ratio(row, max_ratio)
 
 
 def _measure_layer_reuse(shop: Shop, other_engine: dict[str, EngineKind]) -> Iterator[Row]:

@@ -27,7 +27,7 @@ from pathlib import Path
 
 from bench.net.figures import BadOutput, parse_wrk
 from bench.net.load import retry_longer, wrk_for
-from bench.report import Effort, Row, at_most, paired, run, skipped
+from bench.report import Effort, Row, at_most, paired, run, skipped, with_min_ratio
 from skep.domain.base import SECOND_NS, pairs
 from skep.domain.base import replace as changed
 from skep.domain.messages.endpoints import is_serving
@@ -51,6 +51,7 @@ REPLICAS = 3
 # Number of rounds, seconds per round, and seconds of sustained load.
 FULL, QUICK, ONCE = (15, 3, 600), (5, 2, 10), (1, 0.02, 0.02)
 READY_S = 60.0
+MIN_RATIO = 0.9
 # A minimal server, so that Python is not the bottleneck. It uses a tenth of Traefik's CPU time.
 SERVER = """
 import asyncio, sys, uvloop
@@ -195,7 +196,7 @@ def compare_routers(name: str, ours: Router, theirs: Router, rounds: int, second
             samples.append(rate)
             errors |= {error: None} if error else {}
     row = Row(name, "1/s", None, "Traefik", note="; ".join(errors))
-    return paired(row, *rates)
+    return with_min_ratio(paired(row, *rates), MIN_RATIO)
 
 
 def apply_changes(cluster: LocalCluster, router_address: str) -> None:

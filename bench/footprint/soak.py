@@ -111,12 +111,11 @@ def _report(role: str, before: Samples, during: Samples, after: Samples) -> Iter
         if not component.startswith(SKEP):
             continue
         label = f"{role}, {component}"
-        # Thread pools grow on demand, up to a limit, and keep their threads.
-        for field, max_ratio in (("descriptors", 1), ("threads", None)):
+        for field in ("descriptors", "threads"):
             # Health checks continue while idle. The minimum excludes what they hold briefly.
             first, last = (min(series(idle, field, component)) for idle in (before, after))
             row = Row(f"{label}: idle {field}", "", last, "before", first)
-            yield with_max_ratio(row, max_ratio)
+            yield with_max_ratio(row, 1)
         memory = series(during, "pss_mb", component)
         window = max(1, len(memory) // 20)
         halfway = statistics.median(memory[: len(memory) // 2][-window:])

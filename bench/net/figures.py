@@ -63,9 +63,6 @@ class Aims:
     cpu: float | None = None
 
 
-NO_AIMS = dict.fromkeys(LOADS, Aims())
-
-
 class BadOutput(Exception):
     """The output of a load generator can't be parsed."""
 

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from bench.net import load
-from bench.net.figures import BULK, KEEP_ALIVE, NEW, NO_AIMS, Aims, BadOutput, Sample, compare
+from bench.net.figures import BULK, KEEP_ALIVE, LOADS, NEW, Aims, BadOutput, Sample, compare
 from bench.net.load import BULK_PORT, WEB_PORT, Target, process_group, start_servers
 from bench.report import Effort, Row, failed, skipped
 from skep.domain.base import NodeId
@@ -48,8 +48,17 @@ SERVICES = 1000
 # Number of rounds, and seconds per load.
 ROUNDS, QUICK, ONCE = (20, 1.0), (3, 1.0), (1, 0.03)
 VIP_AIMS = {
-    BPF: {KEEP_ALIVE: Aims(0.98, 1.02), NEW: Aims(cpu=1.02), BULK: Aims(0.98, 1.02)},
+    BPF: dict.fromkeys((KEEP_ALIVE, NEW, BULK), Aims(0.98, 1.02)),
     NFT: {KEEP_ALIVE: Aims(0.87), NEW: Aims(), BULK: Aims(0.87)},
+}
+# New connections have no target, because nftables and conntrack handle them in both modes.
+INGRESS_AIMS = {
+    BPF: {KEEP_ALIVE: Aims(0.95, 1.1), NEW: Aims(), BULK: Aims(0.95, 1.1)},
+    NFT: dict.fromkeys(LOADS, Aims()),
+}
+PLAIN_NAT_AIMS = {
+    BPF: {KEEP_ALIVE: Aims(1.0, 1.0), NEW: Aims(), BULK: Aims(1.0, 1.0)},
+    NFT: INGRESS_AIMS[NFT],
 }
 LABELS = {BPF: f"BPF VIP, {SERVICES} services", NFT: f"nft VIP, {SERVICES} services"}
 INGRESS_LABELS = {
@@ -202,8 +211,12 @@ def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
         except (BadOutput, Rejected) as error:
             yield failed(label, error)
             return
-        yield from compare(label, samples[label], ("VXLAN, no NAT", samples["direct"]), NO_AIMS)
-        yield from compare(label, samples[label], (PLAIN_NAT, samples[PLAIN_NAT]), NO_AIMS)
+        yield from compare(
+            label, samples[label], ("VXLAN, no NAT", samples["direct"]), INGRESS_AIMS[mode]
+        )
+        yield from compare(
+            label, samples[label], (PLAIN_NAT, samples[PLAIN_NAT]), PLAIN_NAT_AIMS[mode]
+        )
 
 
 class _Pair:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.net import load
-from bench.net.figures import BULK, KEEP_ALIVE, NEW, NO_AIMS, Aims, BadOutput, compare
+from bench.net.figures import BULK, KEEP_ALIVE, NEW, Aims, BadOutput, compare
 from bench.net.kernel import ONCE, QUICK, ROUNDS
 from bench.net.load import BULK_PORT, WEB_PORT, ProcessGroup, Target, process_group, start_servers
 from bench.net.relayhost import WEB
@@ -30,6 +30,7 @@ from skep.netproxy.adapters.options import default_workers
 from tests.support.netns import NETNS_DIR, run_in, unavailable_reason
 
 SKEP, DIRECT, HAPROXY, NGINX, DOCKER = "relay", "direct", "HAProxy", "nginx stream", "docker-proxy"
+NO_AIMS = dict.fromkeys((KEEP_ALIVE, NEW, BULK), Aims())
 AIMS = {
     HAPROXY: NO_AIMS,
     NGINX: NO_AIMS,

@@ -26,7 +26,7 @@ from tests.support.netns import Lab, lab, unavailable_reason
 NODES = ("n1", "n2", "n3")
 MANAGER, MANAGER_PORT = "n4", 7777
 SERVICES, BIG = 1000, 1000
-P99_MS, BIG_MS = 100.0, 50.0
+P99_MS, BIG_MS, ATTACH_MS = 100.0, 50.0, 10.0
 OTHER_SIZES = ((BPF, 100), (NFT, 100), (BPF, 10_000))
 LIMIT_S = 90.0
 
@@ -92,7 +92,7 @@ def _rows(name: str, result: Result, is_main: bool) -> Iterator[Row]:
     yield from series_rows(f"{label}, VIP and port", result.published, 0.99, limit)
     label = f"change to a service with {BIG} backends, {name}"
     yield from series_rows(label, result.big, 0.9, BIG_MS)
-    yield from series_rows("attach a task to 2 networks", result.attach, 0.9, None)
+    yield from series_rows("attach a task to 2 networks", result.attach, 0.9, ATTACH_MS)
 
 
 def series_rows(label: str, series: Series, share: float, limit_ms: float | None) -> Iterator[Row]:

@@ -42,6 +42,7 @@ MAX_CLIENTS = max(CLIENTS)
 PEER = "etcd"
 WRITE_CLIENTS = (1, 16)
 FAIL_OVER_S = 1.0
+OBJECTS_PER_S = 30_000
 
 READ, INSIDE, STREAM = "read", "inside", "stream"
 Case = tuple[str, int | str]
@@ -188,7 +189,8 @@ def _write_rows(ours: list[Results], peers: list[Results]) -> Iterator[Row]:
         )
         yield _comparison_row(f"{name}: p50", "ms", _p50, (ours, stream), (peers, crowd))
         yield _comparison_row(f"{name}: p99", "ms", _p99, (ours, stream), (peers, crowd))
-        yield _comparison_row(f"{name}: rate", "1/s", _rate, (ours, stream), (peers, crowd))
+        rate = _comparison_row(f"{name}: rate", "1/s", _rate, (ours, stream), (peers, crowd))
+        yield with_min_ratio(rate, 1.0)
         yield _comparison_row(f"{name}: CPU per 1,000", "s", _cpu, (ours, stream), (peers, crowd))
 
 
@@ -212,8 +214,15 @@ def _inside_rows(in_process: list[Results], peers: list[Results]) -> Iterator[Ro
     rate = _comparison_row(name, "1/s", _rate, (in_process, crowd), (peers, (small, MAX_CLIENTS)))
     yield with_min_ratio(rate, 1.0)
     values = [inside.PER_TRANSACTION * results[many].rate for results in in_process]
-    name = f"in process, objects in transactions of {inside.PER_TRANSACTION}"
-    yield Row(name, "1/s", statistics.median(values), note=spread(values))
+    objects = statistics.median(values)
+    yield Row(
+        f"in process, objects in transactions of {inside.PER_TRANSACTION}",
+        "1/s",
+        objects,
+        aim=f">= {OBJECTS_PER_S}",
+        is_ok=objects >= OBJECTS_PER_S,
+        note=spread(values),
+    )
 
 
 Source = tuple[list[Results], Case]

@@ -39,7 +39,7 @@ from skep.client.cluster import Cluster, connect
 from tests.support.managers import Managers
 
 IDLE_S = 20.0
-SCHEDULING_AIM_S, LOSS_AIM_S = 0.4, 8.0
+SCHEDULING_AIM_S, API_AIM_S, LOSS_AIM_S = 0.4, 0.36, 8.0
 IDLE_AIM, TASK_AIM_KB = 10.0, 6.0
 WORKERS, QUICK_WORKERS = 1000, 50
 ONCE = Size(managers=3, workers=3, services=6, tasks=6, rolled=1, lost=1, clients=1)
@@ -258,7 +258,7 @@ def _api_rows(output: str, change: LeaderChange) -> Iterator[Row]:
             yield skipped(f"API, {kind}", "all calls overlapped the leader change")
             continue
         yield Row(f"API, {kind}: p50", "s", percentile(times, 0.5), note=f"{len(times)} calls")
-        yield Row(f"API, {kind}: p99", "s", percentile(times, 0.99))
+        yield at_most(f"API, {kind}: p99", "s", percentile(times, 0.99), API_AIM_S)
     if during:
         note = f"{len(during)} calls"
         yield Row("API, during the leader change: p50", "s", percentile(during, 0.5), note=note)

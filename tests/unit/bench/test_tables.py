@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import msgspec
+
+from bench.__main__ import RESULTS_FILE
 from bench.report import Row
 from bench.tables import BenchmarkRun, differences, replace_table
+from tests.support.docs import PAGE_PATHS
 
 STORED = BenchmarkRun(
     date="2026-12-01",
@@ -43,3 +47,12 @@ Measured on 2026-12-01 with 2 cores."""
     changed = replace_table(page, "store", STORED)
     assert changed == f"before\n\n{begin}\n{table}\n{end}\n\nafter\n"
     assert replace_table(page, "net", STORED) == page
+
+
+def test_documented_tables_match_the_stored_results() -> None:
+    """A row or a missed target cannot be edited out of a page."""
+    results = msgspec.json.decode(RESULTS_FILE.read_bytes(), type=dict[str, BenchmarkRun])
+    page = PAGE_PATHS["benchmarks.md"].read_text()
+    assert [name for name, run in results.items() if replace_table(page, name, run) != page] == []
+    missed = [name for name, run in results.items() if any(row.is_ok is False for row in run.rows)]
+    assert [name for name in missed if f"<!-- bench.{name} -->" not in page] == []
