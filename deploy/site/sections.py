@@ -12,6 +12,7 @@ from markdown_it import MarkdownIt
 KEYWORDS = Path(__file__).with_name("keywords.toml")
 # Rank the guides above internals and references, which mention every topic.
 WEIGHTS = {
+    "tour": 0.4,
     "internals": 0.4,
     "benchmarks": 0.5,
     "python-client": 0.6,

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
 import subprocess
 import tomllib
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,7 @@ TOP = "bench|deploy|docs|examples|findings|manager|netproxy|proto|skep|tests|wor
 USER_DIRECTORIES = ("getting-started", "guides", "concepts", "reference")
 # Counted like `wc -w`. Beyond this, shorten a page before you add to another.
 WORDS_LIMIT = 80_000
+TOUR_WORDS_LIMIT = 2_000
 # Other texts that follow the word "skep".
 NOT_COMMANDS = re.compile("manager( file)?|web page|(is a|command is|for|to) .*")
 
@@ -64,6 +67,36 @@ def test_page_names_are_unique() -> None:
 def test_user_pages_stay_within_the_word_limit() -> None:
     pages = [page for page in PAGES if page.parent.name in USER_DIRECTORIES]
     assert sum(len(page.read_text().split()) for page in pages) <= WORDS_LIMIT
+
+
+def test_tour_stays_within_its_word_limit() -> None:
+    assert len(PAGE_PATHS["tour.md"].read_text().split()) <= TOUR_WORDS_LIMIT
+
+
+def list_definitions(scope: ast.Module | ast.ClassDef) -> Iterator[str]:
+    """Yield the functions, classes and constants of a scope, with members as `Class.member`."""
+    for node in scope.body:
+        match node:
+            case ast.ClassDef(name=name):
+                yield name
+                yield from (f"{name}.{member}" for member in list_definitions(node))
+            case (
+                ast.FunctionDef(name=name)
+                | ast.AsyncFunctionDef(name=name)
+                | ast.Assign(targets=[ast.Name(id=name)])
+                | ast.AnnAssign(target=ast.Name(id=name))
+            ):
+                yield name
+
+
+def test_names_in_the_tour_are_defined_in_their_files() -> None:
+    mentions = re.findall(r"`([\w/]+\.py)`\s+\(`([\w.]+)`\)", PAGE_PATHS["tour.md"].read_text())
+    assert mentions
+    assert [
+        f"{path}: {name}"
+        for path, name in mentions
+        if name not in list_definitions(ast.parse((ROOT / path).read_text()))
+    ] == []
 
 
 def test_pages_mentioned_in_tracked_files_exist() -> None:
