@@ -14,7 +14,15 @@ from skep.domain.rows.nodes import Availability
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.canary import CanaryPolicy, CanaryPromotion, NoEvidenceAction, UpdateStrategy
-from skep.domain.spec.service import HttpRoute, Placement, Port, Resources, StackSpec
+from skep.domain.spec.service import (
+    HttpRoute,
+    Placement,
+    Port,
+    Resources,
+    RestartCondition,
+    RestartPolicy,
+    StackSpec,
+)
 from skep.errors import CallError, Rejected
 from skep.manager.orchestration.services import canary
 from skep.manager.orchestration.services.revisions import spec_of
@@ -116,6 +124,29 @@ def test_crash_rolls_back_and_the_same_revision_can_be_tried_again() -> None:
     promote(stage)
     wait(stage)
     assert running(stage) == [4, 4, 4, 4]
+
+
+@both_strategies
+@pytest.mark.parametrize("condition", [RestartCondition.ON_FAILURE, RestartCondition.NONE])
+@pytest.mark.parametrize("ports", [(), (Port(target=80, published=8080),)], ids=["route", "port"])
+def test_server_that_exits_with_code_0_rolls_back(
+    policy: CanaryPolicy, condition: RestartCondition, ports: tuple[Port, ...]
+) -> None:
+    changes = {"ports": ports, "routes": ()} if ports else {}
+    stage = releasing(policy, restart=RestartPolicy(condition=condition), **changes)
+    stable = healthy(stage, 1)
+    stage.report(healthy(stage, 2)[0], TaskState.COMPLETE)
+    wait(stage)
+    assert stage.service().is_rolled_back
+    assert "of the new revision exited with code 0" in status_of(stage).reason
+    assert (healthy(stage, 1), healthy(stage, 2)) == (stable, [])
+
+
+def test_canary_without_routes_or_ports_may_complete() -> None:
+    stage = releasing(restart=RestartPolicy(condition=RestartCondition.NONE), routes=())
+    stage.report(healthy(stage, 2)[0], TaskState.COMPLETE)
+    wait(stage)
+    assert stage.service().is_awaiting_promotion
 
 
 @both_strategies

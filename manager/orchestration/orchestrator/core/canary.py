@@ -18,6 +18,7 @@ from skep.domain.canary_tasks import count_canary_tasks
 from skep.domain.rows.canary import CanaryPhase, CanaryStatus
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import EXITS, TaskState
+from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import UpdateOrder
 from skep.domain.storage import is_single_replica, may_retain_anonymous_volumes
 from skep.domain.tasktext import Text
@@ -215,6 +216,9 @@ def _find_crash(track: Track) -> tuple[Task, Text] | None:
         detail = explain_status(status)
         if status.state in EXITS and not is_done(track.snapshot, task):
             return task, "failed: " + detail
+        # Whatever its restart policy, a task that clients connect to is not expected to complete.
+        if status.state is TaskState.COMPLETE and is_on_ingress(track.snapshot.spec):
+            return task, "exited with code 0"
         if status.state is TaskState.RUNNING and not status.is_healthy:
             return task, "became unhealthy: " + detail
     return None
