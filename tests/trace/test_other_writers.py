@@ -8,6 +8,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.filesystems import MOUNTS_ATTRIBUTE
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
@@ -19,7 +20,10 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount
 from skep.errors import CallError
+from skep.explain.services import DiagnosisInput, explain
 from skep.manager.api.control.core.lifecycle import start_stack, stop_stack
+from skep.manager.workloads.resources.core.status import service_view
+from skep.manager.workloads.resources.core.status_cache import with_data_problems
 from tests.trace.support.events import stage
 from tests.trace.support.stacks import (
     DATA,
@@ -171,6 +175,32 @@ def test_paused_update_does_not_return_to_storage_that_was_taken_over(stage: Sta
         assert [task.service_name for task in running(stage, "db", "copy")] == ["copy"]
     stage.remove("copy")
     run(stage)
+    assert commands(stage, "db") == {"1"}
+
+
+def test_why_names_the_service_that_took_over_the_storage(stage: Stage) -> None:
+    def why() -> str:
+        tables = stage.store.tables
+        view = with_data_problems(tables, service_view(tables, stage.service("db")), ())
+        inputs = DiagnosisInput(view=view, tasks=stage.tasks("db"), nodes=tuple(tables.all(Node)))
+        return " ".join(finding.message for finding in explain(inputs).findings)
+
+    here = on("node.hostname == n2")
+    stage.create(db(1, mounts=(BIND,), placement=here))
+    run(stage)
+    stage.update(db(UNPULLABLE, mounts=(), update=PAUSE, placement=here))
+    run(stage)
+    scale(stage, 0, "db")
+    deploy(stage, copy(placement=here))
+    assert "taken over" not in why()
+    scale(stage, 1, "db")
+    for operation in (start_stack, stop_stack):
+        request(stage, operation)
+        run(stage)
+        assert "revision 1 cannot start because copy has taken over its storage" in why()
+    stage.remove("copy")
+    run(stage)
+    assert "taken over" not in why()
     assert commands(stage, "db") == {"1"}
 
 

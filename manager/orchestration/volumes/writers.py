@@ -55,10 +55,10 @@ def list_revision_writers(
     if spec.task.run.mounts == service.spec.task.run.mounts:
         return previous_writers(view, service, include_lost=include_lost)
     previous = previous_writers(view, replace(service, spec=spec), include_lost=include_lost)
-    return [*previous, *_list_later_writers(view, service, revision)]
+    return [*previous, *list_later_writers(view, service, revision)]
 
 
-def _list_later_writers(view: View, service: Service, revision: int) -> list[Task]:
+def list_later_writers(view: View, service: Service, revision: int) -> list[Task]:
     """Return the tasks of the services that have taken over the storage of an earlier revision.
 
     A service counts once it has started. Until then, it waits for the tasks of that revision.

@@ -14,11 +14,13 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
+from skep.domain.rows.states import DesiredState
 from skep.domain.storage import storage_of
 from skep.explain.volume_recovery import Case, explain
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.group_rules import group_of
 from skep.manager.orchestration.volumes.copies import diverged_reason, list_diverged
+from skep.manager.orchestration.volumes.writers import list_later_writers
 from skep.manager.workloads.resources.core.status import service_view
 
 PROBLEMS_LIMIT = 5
@@ -104,16 +106,33 @@ def _has_data_problem(volume: Volume) -> bool:
 
 
 def with_data_problems(view: View, status: ServiceView, volumes: Iterable[Volume]) -> ServiceView:
-    """Return a service's status with the problems that it has in these volumes."""
+    """Return a service's status with the problems that it has in these volumes.
+
+    This includes storage that was taken over, which depends on other services and is not cached.
+    """
     # A task that waits for lost data already has this message.
     is_waiting = any(problem.cause.is_data_lost for problem in status.problems)
     texts = dict.fromkeys(
         text for volume in volumes for text in _describe(view, status.service, volume, is_waiting)
     )
+    texts |= dict.fromkeys(_describe_takeovers(view, status.service))
     if not texts:
         return status
     problems = [Problem(cause=Cause(code=ProblemCode.DATA), text=text) for text in texts]
     return replace(status, problems=(*problems[:PROBLEMS_LIMIT], *status.problems))
+
+
+def _describe_takeovers(view: View, service: Service) -> Iterator[str]:
+    """Name the services that keep the old tasks of a paused update from starting."""
+    if service.update is None or not service.update.state.is_paused:
+        return
+    tasks = view.tasks_of_service(service.id)
+    for revision in sorted({t.revision for t in tasks if t.desired_state is DesiredState.READY}):
+        for name in sorted({t.service_name for t in list_later_writers(view, service, revision)}):
+            yield (
+                f"revision {revision} cannot start because {name} has taken over its storage; "
+                f"deploy a fix for {service.name}, or remove {name}"
+            )
 
 
 def _describe(view: View, service: Service, volume: Volume, is_waiting: bool) -> Iterator[str]:
