@@ -10,7 +10,7 @@ from skep.client import Cluster
 from skep.domain.base import Struct, replace
 from skep.domain.confidential import conceal
 from skep.domain.members import find_leader
-from skep.domain.messages.control import ServiceUrl, StackStatus, StackView
+from skep.domain.messages.control import ServiceUrl, ServiceView, StackStatus, StackView
 from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import UpdateState
@@ -31,8 +31,9 @@ from skep.ui.diagnosis import (
     Alert,
     Remedies,
     describe_failure,
-    describe_node_loss,
+    find_node_loss,
     is_routine,
+    name_release,
     without_repeats,
 )
 from skep.ui.offers import Offer
@@ -131,12 +132,13 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
     revisions = await compute(_build_revisions, inputs.revisions, deploys, service.revision)
     rollout = rollouts.describe_services([service])
     shown = () if rollout is None else rollout.offers
+    loss = find_node_loss(inputs.view, inputs.tasks, inputs.nodes)
     is_quiet = is_routine(inputs.view, inputs.tasks, inputs.now_ns)
     alert = await remedies.build_alert(
         () if is_quiet else explanation.findings,
         shown,
-        failure=describe_failure(service.update),
-        node_loss=describe_node_loss(inputs.view, inputs.tasks, inputs.nodes),
+        describe_failure(service.update, _name_releases(deploys)),
+        loss if inputs.view.is_converged or _is_short(inputs.view) else None,
     )
     offers = offer_changes(inputs.view, [row.number for row in inputs.revisions])
     return ServiceDetails(
@@ -160,6 +162,10 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
         settings=await compute(stacks.settings, service.spec),
         masked_settings=await compute(stacks.settings, conceal(service.spec)),
     )
+
+
+def _is_short(view: ServiceView) -> bool:
+    return view.running < view.desired
 
 
 def _build_task(
@@ -233,8 +239,7 @@ def _name_releases(deploys: Sequence[StackRevision]) -> dict[int, str]:
     messages = {row.number: row.message for row in deploys}
     for row in deploys:
         if row.restores and not row.message:
-            target = f"#{row.restores} {messages.get(row.restores, '')}".rstrip()
-            messages[row.number] = f"Rollback to {target}"
+            messages[row.number] = f"Rollback to {name_release(row.restores, messages)}"
     return messages
 
 
@@ -301,12 +306,12 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
     shown = () if rollout is None else rollout.offers
     remedies = Remedies(cluster, {item.service.name: item.service for item in views}, name)
     nodes = await cluster.nodes.list() if problems else ()
-    losses = (describe_node_loss(item, tasks, nodes) for item in views)
+    losses = (find_node_loss(item, tasks, nodes) for item in views if _is_short(item))
     alert = await remedies.build_alert(
         problems,
         shown,
-        failure=describe_failure(current.update),
-        node_loss=next(filter(None, losses), ""),
+        describe_failure(current.update, messages),
+        next(filter(None, losses), None),
     )
     has_history = len(entries) > 1
     # After an automatic rollback, the button would seem to undo the failed release.

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from skep.client import Cluster
-from skep.domain.base import SECOND_NS, Struct
+from skep.domain.base import SECOND_NS, Struct, replace
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
@@ -30,7 +31,7 @@ LABELS: Mapping[str, str] = {
     "edit": "Edit",
     "label": "Label",
     "promote": "Promote",
-    "recover-service": "Recover",
+    "recover-service": "Recover data",
     "restart": "Restart task",
     "restart-service": "Restart",
     "resume": "Resume update",
@@ -61,6 +62,13 @@ class Alert(Struct, frozen=True, kw_only=True):
     offers: tuple[Offer, ...]
     links: tuple[Action, ...]
     is_about_release: bool
+
+
+class NodeLoss(NamedTuple):
+    """The effect of lost nodes on a service, and its remedy."""
+
+    message: str
+    remedy: str
 
 
 def is_routine(view: ServiceView, tasks: Iterable[Task], now_ns: int) -> bool:
@@ -94,26 +102,37 @@ def without_repeats(offers: Iterable[Offer], shown: Iterable[Offer] = ()) -> tup
     return tuple(unique.values())
 
 
-def describe_failure(update: StackUpdate | UpdateStatus | None) -> str:
-    """Return one sentence about a release that has failed, or "" if it has not."""
+def describe_failure(update: StackUpdate | UpdateStatus | None, names: Mapping[int, str]) -> str:
+    """Return one sentence about a failed release, or "". `names` has the releases' names."""
     if update is None or not update.reason or update.state not in _FAILURES:
         return ""
     reason = describe_stack_failure(update) if isinstance(update, StackUpdate) else update.reason
     is_partial = isinstance(update, StackUpdate) and update.partial is not None
     outcome = _FAILURES[update.state] + " in part" * is_partial
-    return f"release #{update.revision} {outcome}: {shorten_failure(reason)}"
+    return f"release {name_release(update.revision, names)} {outcome}: {shorten_failure(reason)}"
 
 
-def describe_node_loss(view: ServiceView, tasks: Iterable[Task], nodes: Iterable[Node]) -> str:
-    """Return one sentence about a service that is missing the tasks of lost nodes, or ""."""
+def name_release(number: int, names: Mapping[int, str]) -> str:
+    """Return a release's number and name for use in a sentence."""
+    return f"#{number} ({names[number]})" if names.get(number) else f"#{number}"
+
+
+def find_node_loss(
+    view: ServiceView, tasks: Iterable[Task], nodes: Iterable[Node]
+) -> NodeLoss | None:
+    """Return how a service is affected by nodes that are down, or None if it had no task there."""
     own = (task for task in tasks if task.service_id == view.service.id)
     lost = {task.node_id for task in own if task.lost_at_ns is not None and not task.is_terminal}
     names = sorted(node.name for node in nodes if node.id in lost and node.state is NodeState.DOWN)
-    if not names or view.running >= view.desired:
-        return ""
-    effect = f"has {view.running} of {view.desired} tasks" if view.running else "is not running"
-    cause = f"node {names[0]} is" if len(names) == 1 else f"nodes {join_names(names)} are"
-    return f"{view.service.name} {effect}, because {cause} down"
+    if not names:
+        return None
+    if view.running >= view.desired:
+        effect = "runs only on other nodes"
+    else:
+        effect = f"has {view.running} of {view.desired} tasks" if view.running else "is not running"
+    subject = f"node{'s' * (len(names) > 1)} {join_names(names)}"
+    message = f"{view.service.name} {effect}, because {subject} {'are' if names[1:] else 'is'} down"
+    return NodeLoss(message, f"start {subject}")
 
 
 def _summarize_advice(finding: Finding) -> str:
@@ -134,7 +153,11 @@ class Remedies:
     service_id: str = ""
 
     async def build_alert(
-        self, findings: Sequence[Finding], shown: Sequence[Offer], *, failure: str, node_loss: str
+        self,
+        findings: Sequence[Finding],
+        shown: Sequence[Offer],
+        failure: str,
+        loss: NodeLoss | None,
     ) -> Alert | None:
         """Summarize the findings about problems, or return None if there are none.
 
@@ -142,28 +165,27 @@ class Remedies:
             findings: The most important one comes first.
             shown: The offers that the page already has.
             failure: The result of `describe_failure`, which replaces the finding about the update.
-            node_loss: The result of `describe_node_loss`, which replaces the one about its tasks.
+            loss: A loss of nodes that explains the findings.
         """
         if not findings:
             return None
         update = next((item for item in findings if item.subject == "update"), None)
-        others = [item for item in findings if item is not update]
-        if node_loss and others:
-            first, sentence = others[0], node_loss
-        elif failure and update is not None:
-            first, sentence = update, failure
-        else:
-            first = findings[0]
-            sentence = f"{first.subject}: {first.message}".removeprefix("update: ")
+        first = update if failure and update is not None else findings[0]
         actions = dict.fromkeys(action for item in (first, *findings) for action in item.actions)
         offers = [await self._offer(action) for action in actions if action.name not in LINKS]
-        return Alert(
-            message=sentence,
+        message = failure if failure and first is update else f"{first.subject}: {first.message}"
+        alert = Alert(
+            message=message.removeprefix("update: "),
             remedy=_summarize_advice(first),
             offers=without_repeats(offers, shown),
             links=tuple(action for action in dict.fromkeys(first.actions) if action.name in LINKS),
             is_about_release=first is update,
         )
+        if loss is None:
+            return alert
+        can_recover = any(item.name == "recover-service" for item in actions)
+        remedy = loss.remedy + ", or recover the data if that is impossible" * can_recover
+        return replace(alert, message=loss.message, remedy=remedy, links=())
 
     async def _offer(self, action: Action) -> Offer:
         name, params = action.name, dict(action.arguments)

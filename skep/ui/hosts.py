@@ -1,4 +1,4 @@
-"""The Hosts page: host names with their services and certificates, and changes to routes."""
+"""The Hosts page: hostnames with their services and certificates, and changes to routes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from skep.ui.calls import BadRequest, Change, Override, Params, Plan, Read, requ
 from skep.ui.forms import Field
 from skep.ui.offers import Offer
 
-_DISABLED = "host names are not served until an admin enables the ingress router"
+_DISABLED = "hostnames are not served until an admin enables the ingress router"
 _NO_AUTHORITY = "no certificates are requested until an admin enables HTTPS"
 _EXPIRES_SOON_S = 7 * 86400
 
@@ -133,7 +133,7 @@ async def _list_editable(cluster: Cluster, services: Sequence[Service]) -> list[
 
 def _offer_add(services: Sequence[Service], has_authority: bool) -> Offer:
     options = {"ref": sorted(service.name for service in services)}
-    return Offer("Add host name", "add-host", values={"https": has_authority}, options=options)
+    return Offer("Add hostname", "add-host", values={"https": has_authority}, options=options)
 
 
 def _offer_removals(row: HostRow, services: Sequence[Service]) -> list[Offer]:
@@ -153,7 +153,7 @@ def _offer_removals(row: HostRow, services: Sequence[Service]) -> list[Offer]:
 
 
 async def add(cluster: Cluster, params: Params) -> Plan:
-    """Plan to route a host name to a service, replacing its route for the same host and path."""
+    """Plan to route a hostname to a service, replacing its route for the same host and path."""
     service = (await cluster.services.get(require_str(params, "ref"))).service
     route = _parse_route(params)
     if route in service.spec.routes:
@@ -262,7 +262,7 @@ _FIELDS = (
     Field(name="ref", label="Service", kind="select", is_required=True),
     Field(
         name="host",
-        label="Host name",
+        label="Hostname",
         placeholder="shop.example.org",
         help="To route only some requests, add a path, such as /api.",
         is_required=True,

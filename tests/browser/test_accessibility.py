@@ -46,7 +46,7 @@ PAGES = {
 # Maps a page to the button of a dialog, and to text that appears once the dialog has loaded.
 DIALOGS = {
     "/backups": ("Add a destination", "Secret access key"),
-    "/hosts": ("Add host name", "Serve HTTPS"),
+    "/hosts": ("Add hostname", "Serve HTTPS"),
     "/volume/vault_data": ("Restore", "Restore into"),
     "/stack/vault/settings": ("Remove stack vault", "skep stack rm"),
 }

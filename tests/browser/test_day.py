@@ -162,9 +162,9 @@ class Day:
         fill(window, http_port=HTTP_PORT, https_port=HTTPS_PORT)
         submit(window, "Enable ingress", f"ports {HTTP_PORT} and {HTTPS_PORT}")
         eventually(lambda: request_route(*self.router)[0] == 404, WITHIN_S, "the router")
-        window.click("Add host name")
+        window.click("Add hostname")
         fill(window, ref="shop_web", host=HOST, port=8000)
-        submit(window, "Add host name", f"http://{HOST}", "next deploy of stack shop will undo")
+        submit(window, "Add hostname", f"http://{HOST}", "next deploy of stack shop will undo")
         window.sees(HOST, "Routed", within="main", within_s=WITHIN_S)
         self.wait_for_releases("one")
 
@@ -386,7 +386,7 @@ def check_own_stack(anna: Visitor, state: Bank) -> None:
         "/stack/blog/data": {"Back up blog_data"},
         "/deploy/blog": {"Stack file"},
         "/service/blog_web": {"Scale: blog_web", "Edit: blog_web", "Terminal"},
-        "/hosts": {"Add host name"},
+        "/hosts": {"Add hostname"},
         "/volumes": {"Back up blog_data"},
         "/backups": {"Back up everything"},
     }

@@ -46,6 +46,8 @@ def test_slow_release_is_diagnosed_and_rolled_back(page: Browser, shared: LocalC
         eventually(has_baseline, WITHIN_S)
         shared.skep("service", "update", "slow", "--env-add", "WORK_S=0.4", within_s=WITHIN_S)
         page.sees("p99 latency rose from", "with revision 2", within_s=WITHIN_S)
+        page.click("Events in this time range", "summary")
+        page.click("Details", "summary")
         page.sees("release: revision 2", "CPUs on node w2", within_s=WITHIN_S)
         page.click("Roll back", ".alert button")
         page.sees("slow will be rolled back to revision 1", within="dialog")

@@ -49,6 +49,7 @@ def test_overview_leads_to_the_cause_of_a_crash(broken: Browser) -> None:
     assert edge(broken, ".lines", "top") < min(900, edge(broken, "#tasks", "top"))
     broken.sees("View logs", "Details", within="[aria-label=Diagnosis]")
     assert "skep service logs" not in broken.text("[aria-label=Diagnosis]")
+    broken.click("Events in this time range", "summary")
     broken.sees("(repeatedly)", within=".marks", within_s=90)
     assert style(broken, ".headline .removes", "color") != style(broken, "h1", "color")
     broken.click("accounting", "[aria-label=Breadcrumb] a")

@@ -79,7 +79,7 @@ def test_failing_canary_is_aborted(window: Browser, cluster: LocalCluster, tmp_p
     window.click("Cancel", "dialog button")
     window.sees("Resource usage", "Memory")
     # The charts cover the life of the service, not the last hour.
-    window.sees("Last ", within="section:has(> .marks)")
+    window.sees("Last ", within="section:has(> details > .marks)")
     assert "Last 60 min" not in window.text("main")
     assert "skep service approve" not in window.text("main")
     take_screenshots(window, tmp_path / "canary")

@@ -164,9 +164,8 @@ def test_first_screens(window: Browser, tmp_path: Path) -> None:
 
         shop.release("Switch the database driver", command="echo no driver >&2; exit 1")
         shop.wait()
-        open_shop(
-            window, "Release #5 was rolled back: shop_web.", "Fix the problem", within=DIAGNOSIS
-        )
+        open_shop(window, "#5 (Switch the database driver) was rolled back", within=DIAGNOSIS)
+        window.sees("Fix the problem", within=DIAGNOSIS)
         assert "skep " not in window.text(DIAGNOSIS)
         check_screens(visitor, tmp_path / "failed")
         open_shop(window, "View logs")

@@ -1,4 +1,4 @@
-// The pages for host names, notifications and users.
+// The pages for hostnames, notifications and users.
 
 import { el } from "./dom.js";
 import { rowButtons, showLines } from "./forms.js";
@@ -7,7 +7,7 @@ import { ago, linksTo, polledPage, section, status } from "./page.js";
 export const hosts = polledPage("Hostnames", "hosts", (data) =>
   section(
     "",
-    ["Host name", "Services", "HTTPS", "Certificate", "Status", ""],
+    ["Hostname", "Services", "HTTPS", "Certificate", "Status", ""],
     data.hosts.map((row) => [
       row.url ? el("a", { href: row.url, target: "_blank", rel: "noreferrer" }, row.host) : row.host,
       linksTo("service", row.services),
@@ -16,7 +16,7 @@ export const hosts = polledPage("Hostnames", "hosts", (data) =>
       status(row.status),
       rowButtons(row.offers),
     ]),
-    "No service has a host name.",
+    "No service has a hostname.",
   ),
 );
 
@@ -27,7 +27,8 @@ export const notifications = polledPage("Notifications", "notifications", (data)
     data.channels.map((row) => [row.name, row.kind, ago(row.delivered), String(row.pending), status(row.status), rowButtons(row.offers)]),
     "Failures are not reported until you add a channel.",
   ),
-  section("Open incidents", ["Incident", "Reported"], data.incidents.map((row) => [status(["bad", row.title]), ago(row.created)]), "There are no open incidents."),
+  // Without a channel, no incident is recorded.
+  data.channels.length ? section("Open incidents", ["Incident", "Reported"], data.incidents.map((row) => [status(["bad", row.title]), ago(row.created)]), "There are no open incidents.") : null,
   section(
     "Recent notifications",
     ["Notification", "Created", "Delivery", ""],

@@ -59,5 +59,5 @@ function chart(measure, sides) {
   const canvas = el("canvas", { "aria-hidden": "true" });
   // The canvas has no size until it is on the page.
   new ResizeObserver(() => drawChart(canvas, lines)).observe(canvas);
-  return el("figure", {}, el("figcaption", {}, el("span", {}, title), el("small", {}, known.length ? `max ${format(Math.max(...known))}` : "no data")), canvas);
+  return el("figure", {}, el("figcaption", {}, el("span", {}, title), el("small", {}, known.length ? `peak ${format(Math.max(...known))}` : "no data")), canvas);
 }

@@ -84,7 +84,8 @@ export function charts(sources) {
     return el("button", { class: "small", "aria-pressed": String(since === range), on: { click: choose } }, text);
   });
   const head = el("div", { class: "heading" }, el("h2", {}, "Resource usage"), el("div", { class: "buttons" }, buttons));
-  const element = el("section", {}, head, problem, grid, marks);
+  const events = el("details", { class: "findings", hidden: true }, el("summary", {}, "Events in this time range"), marks);
+  const element = el("section", {}, head, problem, grid, events);
   const chartsByKey = new Map();
   let capacity = {};
 
@@ -109,6 +110,7 @@ export function charts(sources) {
     fill(grid, [...chartsByKey.values()].map((chart) => chart.element));
     for (const chart of chartsByKey.values()) chart.paint();
     setText(problem, visibleKeys.size ? `Last ${age(start)}` : "No data in this time range. Metrics appear about 10 seconds after a task starts.");
+    events.hidden = !primary.annotations.length;
     fill(marks, groupRepeats(primary.annotations).slice(-MAX_ANNOTATIONS).map(annotationItem));
     loader.refresh(PERIOD_MS);
   }
@@ -167,13 +169,15 @@ function createChart(measure, label) {
       const now = currentValue(points);
       const top = Math.max(...points.map((point) => point ?? 0));
       setText(value, now !== null ? format(now) : measure === "requests" ? "no data" : "–");
-      setText(maximum, capacity ? `of ${format(capacity)}, max ${format(top)}` : `max ${format(top)}`);
+      setText(maximum, capacity ? `of ${format(capacity)}, peak ${format(top)}` : `peak ${format(top)}`);
       drawn = [[points], marks.map((mark) => [(mark.at_s - first) / step, mark.kind]), capacity];
     },
     paint: () => drawChart(canvas, ...drawn),
   };
 }
 
+// Fewer points look like a stray mark.
+const MIN_SPARKLINE_POINTS = 5;
 const SVG = "http://www.w3.org/2000/svg";
 
 /**
@@ -192,7 +196,7 @@ export function sparkline() {
   return {
     element,
     show(points = []) {
-      element.toggleAttribute("hidden", !points.length);
+      element.toggleAttribute("hidden", points.filter((point) => point !== null).length < MIN_SPARKLINE_POINTS);
       const top = Math.max(...points.map((point) => point ?? 0)) || 1;
       const step = 100 / Math.max(1, points.length - 1);
       let isPenDown = false;

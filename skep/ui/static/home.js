@@ -301,7 +301,7 @@ function serviceRow(live, id, focus) {
 
 /** Formats the rates of total and failed connections to a service's published ports. */
 function formatTraffic({ connections = 0, errors = 0 }) {
-  const parts = [`${connections}/s`];
+  const parts = [`${connections} conn/s`];
   if (errors) parts.push(`${errors}/s failed`);
   return parts.join(", ");
 }

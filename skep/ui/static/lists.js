@@ -28,7 +28,7 @@ const LISTS = {
     row: (live, node) => [
       linkTo("node", node.name),
       nodeBadge(node),
-      node.runs_tasks === false ? "manager" : summarizeTasks(sortTasks(live.tasksOf("node", node.id).values())),
+      node.runs_tasks === false ? "none (manager only)" : summarizeTasks(sortTasks(live.tasksOf("node", node.id).values())),
       el("div", { class: "meters" }, usageMeters(node, live.all("node_usage").get(`${node.id}/usage`))),
       node.address ?? "",
       Object.entries(node.labels ?? {}).map((label) => label.join("=")).join(", "),
@@ -120,7 +120,7 @@ export const network = detailPage("network", "Networks", async (live, ref) => {
     el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
     el("h2", {}, details.is_healthy ? "All nodes are in sync" : "Some nodes are out of sync"),
     (details.details ?? []).map((detail) => el("p", { class: "problem" }, detail)),
-    dataTable(["Node", "Data plane", "State", "Details"], details.nodes.map((node) => [linkTo("node", node.node), node.plane, node.status, node.details.join(", ")])),
+    dataTable(["Node", "Data plane", "State", "Details"], details.nodes.map((node) => [linkTo("node", node.node), node.plane, node.status, el("details", {}, el("summary", {}, "Show"), node.details.join(", "))])),
   ];
 });
 

@@ -40,7 +40,7 @@ export function node(main, live, ref) {
     offeredFor = state;
     const jobs = runningJobs.length ? `waiting for jobs until ${clock(doc.jobs_end)}: ${runningJobs.map((task) => task.name).join(", ")}` : "";
     fill(health, nodeBadge(doc));
-    setText(status, [summarizeTasks(nodeTasks), jobs, doc.message].filter(Boolean).join("  ·  "));
+    setText(status, [summarizeTasks(nodeTasks), jobs, doc.state !== "down" && doc.message].filter(Boolean).join("  ·  "));
     const problems = [...(doc.outage_details ?? []), ...(doc.conflicts ?? []), ...(doc.path_problems ?? []), doc.disk_alert].filter(Boolean);
     refill(alert, doc.state === "down" ? nodeDownAlert(doc) : problems.map((text) => alertBox(nodeStatus(doc).look, sentence(text))));
     refill(meters, usageMeters(doc, live.all("node_usage").get(`${doc.id}/usage`)));

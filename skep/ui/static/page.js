@@ -109,7 +109,7 @@ export function restricted(page, title, view) {
 
 /** Renders a warning, which is a string, or {text, offers, service} if it has a remedy or a service to inspect. */
 export function warning(item) {
-  return el("div", { class: "finding message" }, el("p", {}, item.text ?? item, item.service ? ["; see ", linkTo("service", item.service)] : null), buttons(item.offers));
+  return el("div", { class: "finding message" }, el("p", {}, abbreviate(item.text ?? item), item.service ? ["; see ", linkTo("service", item.service)] : null), buttons(item.offers));
 }
 
 /** Shows the offers that a read returns. Returns {element, refresh, close}. */

@@ -59,8 +59,8 @@ export function service(main, live, ref) {
   function show(details) {
     loader.refresh(PERIOD_MS);
     fill(problem);
-    // The badge has the verdict.
-    setText(status, details.summary.replace(/; (not converged|converged(, with warnings)?|updating)(?=;|$)/, ""));
+    // The badge and the diagnosis have the rest.
+    setText(status, details.summary.split("; ")[0]);
     const doc = live.named("service", ref);
     fill(health, badge(doc));
     refill(findings, diagnosis(doc, details));

@@ -116,12 +116,16 @@ function renderCommit({ commit, is_dirty: isDirty }) {
   return commit ? [copyable(commit, commit.slice(0, COMMIT_LENGTH)), isDirty ? " with local changes" : null] : null;
 }
 
+/** Returns the latest release that has completed. It counts as superseded as soon as the next one starts. */
+function findCurrent({ revisions }) {
+  return revisions[0]?.outcome === "down" ? undefined : revisions.find(({ outcome }) => ["current", "superseded"].includes(outcome));
+}
+
 /** Renders the stack's URLs, its current release, its repository and its expiry. */
 function renderSummary(live, name, details) {
   const [git, expires] = [live.named("git", name), live.named("stack", name)?.expires];
   const urls = details?.urls ?? [];
-  const pending = details?.rollout?.revision ?? Infinity;
-  const release = details?.revisions.find(({ number, outcome }) => outcome === "current" || (number < pending && outcome === "superseded"));
+  const release = details && findCurrent(details);
   return [
     urls.length ? el("p", { class: "urls" }, urls.slice(0, MAX_URLS).map(renderUrl), urls.length > MAX_URLS ? el("span", { class: "summary" }, `and ${urls.length - MAX_URLS} more`) : null) : null,
     release ? el("p", { class: "summary" }, "Current release: ", el("strong", {}, releaseName(release)), release.author && ` by ${release.author}`, ", ", ago(release.created), " ", renderCommit(release)) : null,
@@ -153,17 +157,17 @@ function servicesTab(container, live, name) {
 }
 
 function releasesTab(container, live, name) {
-  const row = (release, canReadLogs) => [
+  const row = (release, details) => [
     el("div", { class: "prose" }, el("strong", {}, releaseName(release)), release.message ? el("div", { class: "summary" }, release.what) : null),
     release.author,
     ago(release.created),
     renderCommit(release),
-    el("div", { class: "prose" }, release.outcome, release.failure ? el("div", { class: "problem" }, abbreviate(release.failure)) : null),
-    el("div", { class: "buttons" }, canReadLogs ? revisionLogsLink(release.number, `/stack/${encodeURIComponent(name)}/logs`) : null, rowButtons(release.offers)),
+    el("div", { class: "prose" }, release === findCurrent(details) ? "current" : release.outcome, release.failure ? el("div", { class: "problem" }, abbreviate(release.failure)) : null),
+    el("div", { class: "buttons" }, details.can_read_logs ? revisionLogsLink(release.number, `/stack/${encodeURIComponent(name)}/logs`) : null, rowButtons(release.offers)),
   ];
   fill(container);
   const heads = ["Release", "Author", "Deployed", "Commit", "Outcome", ""];
-  return { show: (details) => refill(container, dataTable(heads, details.revisions.map((release) => row(release, details.can_read_logs)))) };
+  return { show: (details) => refill(container, dataTable(heads, details.revisions.map((release) => row(release, details)))) };
 }
 
 function logsTab(container, live, name) {

@@ -84,8 +84,8 @@ function recoverySection({ services, volumes: names, notes, choices }) {
     "section",
     {},
     el("div", { class: "heading" }, el("h2", {}, `Recover ${names.join(", ")} for ${services.join(", ")}`)),
-    notes.map(warning),
     dataTable(["Choice", ""], choices.map(cells)),
+    notes.map(warning),
   );
 }
 
@@ -100,8 +100,8 @@ export const volume = volumePage(
   (data) => (data.volume ? [data.volume] : []),
   ({ volume: row, ...data }) => [
     row ? dataTable(HEADS, [volumeCells(row, row.name, row.offers.filter((offer) => !offer?.href))]) : warning("This volume no longer exists. Restoring a backup creates it again."),
-    data.warnings.map(warning),
     data.recoveries?.map(recoverySection),
+    data.warnings.map(warning),
     activitySection(data.activity),
     row ? retainedSection(data.retained) : null,
     backupsSection(data, (backup) => backup.volume),

@@ -85,12 +85,12 @@ def test_failed_release_has_one_sentence_and_one_set_of_actions(
     shell.cluster.agents.script("shop_web", Exit(3), revision=2)
     deploy(shell, 2, failure_action=action)
     data = read(page, ref)
-    assert data["alert"]["message"].startswith(f"release #2 {outcome}: shop_web.1: ")
+    assert data["alert"]["message"].startswith(f"release #2 (Change 2) {outcome}: shop_web.1: ")
     assert "skep " not in data["alert"]["remedy"]
     assert [label for label in list_labels(data) if label.startswith(("Resume", "Roll"))] == labels
     if action == "rollback":
         names = [row["message"] for row in data["revisions"]]
-        assert names == ["Rollback to #1 Change 1", "Change 2", "Change 1"]
+        assert names == ["Rollback to #1 (Change 1)", "Change 2", "Change 1"]
 
 
 @pytest.mark.parametrize(("page", "ref"), [("stack", "shop"), ("service", "shop_db")])
