@@ -173,9 +173,9 @@ class Remedies:
         first = update if failure and update is not None else findings[0]
         actions = dict.fromkeys(action for item in (first, *findings) for action in item.actions)
         offers = [await self._offer(action) for action in actions if action.name not in LINKS]
-        message = failure if failure and first is update else f"{first.subject}: {first.message}"
+        message = f"{first.subject}: {first.message}"
         alert = Alert(
-            message=message.removeprefix("update: "),
+            message=(failure or first.message) if first is update else message,
             remedy=_summarize_advice(first),
             offers=without_repeats(offers, shown),
             links=tuple(action for action in dict.fromkeys(first.actions) if action.name in LINKS),

@@ -57,6 +57,7 @@ WORDING_ONLY = {
     "skep/stackfile/reader.py:describe",
     "skep/support/redaction.py:redact_log_line",
     "skep/swarmimport/services.py:read_leniently",
+    "skep/ui/core/viewmodels.py:shorten_failure",
     "skep/ui/stacks.py:parse_problem",
 }
 """The functions that only adjust how a message is displayed, such as to avoid a repetition."""
