@@ -10,17 +10,14 @@ import pytest
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.backups import RESTIC_ATTRIBUTE, RESTIC_INSTALLED
 from skep.domain.messages.control import RemoveRequest
-from skep.domain.messages.oneoffs import StartOneOffRequest
 from skep.domain.messages.paths import HostPathState
 from skep.domain.rows.copies import ExpectedCopy
 from skep.domain.rows.ledger import CopyCondition, CopyRole
-from skep.domain.rows.objects import Task
 from skep.domain.rows.operations import OperationPhase
 from skep.domain.rows.restores import Restore
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceMode
-from skep.domain.spec.storage import Mount
 from skep.errors import CallError
 from skep.explain.state import describe_service
 from skep.manager.api.control.core.lifecycle import restart_stack, start_stack, stop_stack
@@ -32,7 +29,6 @@ from skep.manager.workloads.nodes.core.nodes import delete_node
 from skep.manager.workloads.resources.core.status import service_view
 from skep.manager.workloads.resources.core.status_cache import with_data_problems
 from skep.manager.workloads.resources.core.volumes import remove_volume
-from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.support.restores import recover
 from tests.trace.support import moves
 from tests.trace.support.copies import copy, report, volume
@@ -54,7 +50,7 @@ from tests.trace.support.stacks import (
     version_of,
 )
 from tests.trace.support.stage import Stage
-from tests.trace.support.storage import BIND, NFS
+from tests.trace.support.storage import BIND
 
 __all__ = ["stage"]
 
@@ -79,12 +75,10 @@ def use_files(stage: Stage, state: HostPathState = CONTENT) -> None:
     stage.store.commit(lambda tx: recover(tx, "data", "existing", "n1", state))
 
 
-def recover_empty(
-    stage: Stage, state: HostPathState, name: str = "data", node: str = "n1"
-) -> list[OperationPhase]:
+def recover_empty(stage: Stage, state: HostPathState, name: str = "data") -> list[OperationPhase]:
     """Start a service without its data, and return the jobs that its node has to run."""
-    stage.register(node, attributes=((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),))
-    stage.store.commit(lambda tx: recover(tx, name, "empty", node, state))
+    stage.register("n1", attributes=((RESTIC_ATTRIBUTE, RESTIC_INSTALLED),))
+    stage.store.commit(lambda tx: recover(tx, name, "empty", "n1", state))
     jobs = []
 
     def finish_job(step: Step[Restore]) -> None:
@@ -343,43 +337,3 @@ def test_a_missing_host_path_is_left_to_a_deploy(stage: Stage, action: str) -> N
     stop_and_prune(stage, BIND.source, mounts=(BIND,))
     with pytest.raises(CallError, match=r"--accept-new-storage"):
         stage.store.commit(lambda tx: recover(tx, BIND.source, action, found=MISSING))
-
-
-def start_run(stage: Stage) -> None:
-    message = StartOneOffRequest(request_id="r", ref="db")
-    stage.store.commit(lambda tx: start_one_off(tx, message, stage.env.ids.new_id))
-
-
-def test_default_command_waits_for_a_lost_writer_only_until_its_volume_is_recovered(
-    stage: Stage,
-) -> None:
-    deploy(stage, db(1))
-    stage.kill_node("n1")
-    request(stage, stop_stack)
-    run(stage)
-    with pytest.raises(CallError, match="second writer"):
-        start_run(stage)
-    recover_empty(stage, MISSING, node="n2")
-    request(stage, start_stack)
-    run(stage)
-    with pytest.raises(CallError, match="second writer"):
-        start_run(stage)
-    request(stage, stop_stack)
-    run(stage)
-    assert [task.node_id for task in stage.tasks("db") if not task.is_terminal] == ["n1"]
-    start_run(stage)
-    stage.run()
-    [task] = (task for task in stage.store.tables.all(Task) if task.origin)
-    assert (task.node_id, task.status.state) == ("n2", TaskState.RUNNING)
-
-
-@pytest.mark.parametrize("mount", [BIND, NFS], ids=["bind", "nfs"])
-def test_lost_writer_that_has_the_data_blocks_the_default_command(
-    stage: Stage, mount: Mount
-) -> None:
-    deploy(stage, db(1, mounts=(mount,)))
-    stage.kill_node(str(stage.task("db.1").node_id))
-    request(stage, stop_stack)
-    run(stage)
-    with pytest.raises(CallError, match="second writer"):
-        start_run(stage)

@@ -174,18 +174,6 @@ def _find_data_nodes(view: View, service: Service) -> set[NodeId]:
     return {place.node_id for place in places if place.node_id and not place.is_network}
 
 
-def is_left_behind(view: View, service: Service, task: Task) -> bool:
-    """Return whether a task was given up on a lost node, and the service's data is elsewhere.
-
-    An exclusive task must still be fenced.
-    """
-    node, spec = view.get(Node, task.node_id or ""), spec_of(view, service.id, task.revision)
-    if task.is_wanted or node is None or node.state is not NodeState.DOWN:
-        return False
-    homes = _find_data_nodes(view, service)
-    return bool(homes) and node.id not in homes and not (spec or service.spec).task.is_exclusive
-
-
 def _excluding_tasks(view: View, service: Service, homes: Container[NodeId] = ()) -> list[Task]:
     """Return the tasks of the one-off runs that exclude the service, even if not yet scheduled."""
     tasks: list[Task] = []

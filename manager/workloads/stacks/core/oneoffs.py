@@ -49,7 +49,7 @@ from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 from skep.manager.orchestration.services.runs import check_manual_run
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service, volumes_of_slot
-from skep.manager.orchestration.volumes.writers import is_left_behind, previous_writers
+from skep.manager.orchestration.volumes.writers import previous_writers
 from skep.manager.workloads.resources.core.checks import check_name_free, mark_removed
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.stacks.core.releases.watch import record_run
@@ -300,14 +300,13 @@ def _check_no_job_run(view: View, job: Service) -> None:
 def _check_no_writer(view: View, parent: Service) -> None:
     """Reject the default command of a single-writer service while another instance may be running.
 
-    A task with the desired state READY has not started, and will wait for the run. A task on a lost
-    node cannot reach data that has been recovered on another node.
+    A task with the desired state READY has not started, and will wait for the run.
     """
     remedy = "specify a command, or stop"
     danger = "so its default command would be a second writer to the same data"
     for task in view.tasks_of_service(parent.id):
         may_run = task.desired_state is not DesiredState.READY and not task.is_canceled
-        if may_run and not task.is_terminal and not is_left_behind(view, parent, task):
+        if may_run and not task.is_terminal:
             raise failed_precondition(
                 f"service {parent.name!r} is running, {danger}; {remedy} the service first"
             )
