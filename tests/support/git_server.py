@@ -32,9 +32,9 @@ class _Handler(WSGIRequestHandler):
 class GitServer(ThreadingMixIn, WSGIServer):
     """Serves one repository at /shop."""
 
-    def __init__(self, identity: tuple[Path, Path]) -> None:
-        super().__init__((HOST, 0), _Handler)
-        self.url = f"https://{HOST}:{self.server_port}"
+    def __init__(self, identity: tuple[Path, Path], host: str) -> None:
+        super().__init__((host, 0), _Handler)
+        self.url = f"https://{host}:{self.server_port}"
         self.repository = MemoryRepo()
         self.repository.refs.set_symbolic_ref(Ref(b"HEAD"), Ref(b"refs/heads/main"))
         self.responses: dict[str, tuple[str, dict[str, str], bytes]] = {}
@@ -83,12 +83,12 @@ class GitServer(ThreadingMixIn, WSGIServer):
 
 
 @contextlib.contextmanager
-def git_server(directory: Path) -> Iterator[GitServer]:
+def git_server(directory: Path, host: str = HOST) -> Iterator[GitServer]:
     """Run a server. Those with the same directory have the same certificate."""
     identity = directory / "git.pem", directory / "git-key.pem"
     if not identity[0].exists():
-        write_identity(directory, HOST, "git")
-    with GitServer(identity) as server:
+        write_identity(directory, host, "git")
+    with GitServer(identity, host) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:

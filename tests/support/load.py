@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
+import ssl
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -19,7 +20,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from types import TracebackType
 
-FIRST_PART, SECOND_PART = b"GET / HTTP/1.1\r\nHost: lo", b"ad\r\nConnection: close\r\n\r\n"
+# A request is sent in two parts, which are split within the Host header.
+FIRST_PART, SECOND_PART = b"GET / HTTP/1.1\r\nHost: ", b"%s\r\nConnection: close\r\n\r\n"
 
 # Every nth request comes from a slow client. The intervals are prime so that each node gets both
 # kinds.
@@ -102,6 +104,7 @@ class Load:
     """Sends `per_s` requests per second to `addresses`, round-robin, inside an `async with` block.
 
     It stops after at most `limit_s` seconds. The report is complete when the block exits.
+    With `tls`, it uses HTTPS, and verifies the certificate of `hostname`.
     """
 
     def __init__(
@@ -110,11 +113,14 @@ class Load:
         *,
         per_s: float,
         limit_s: float = 300.0,
+        hostname: str = "load",
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         self.report = Report()
         self._addresses = tuple(addresses)
         self._per_s = per_s
         self._limit_s = limit_s
+        self._hostname, self._tls = hostname, tls
         self._is_over = False
         self._numbers = itertools.count()
         self._clients: list[asyncio.Task[None]] = []
@@ -155,13 +161,15 @@ class Load:
         failure, writer = "", None
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                reader, writer = await asyncio.open_connection(host, int(port))
+                reader, writer = await asyncio.open_connection(
+                    host, int(port), ssl=self._tls, server_hostname=self._tls and self._hostname
+                )
                 connected_s = time.monotonic() - started
                 local_port = writer.get_extra_info("sockname")[1]
                 await asyncio.sleep(SLOW_S if number % LATE_EVERY == 0 else 0)
                 writer.write(FIRST_PART)
                 await asyncio.sleep(SLOW_S if number % HALTING_EVERY == 0 else 0)
-                writer.write(SECOND_PART)
+                writer.write(SECOND_PART % self._hostname.encode())
                 response = await reader.read(-1)
             failure = self._check_response(response)
         except TimeoutError:
