@@ -294,6 +294,7 @@ def _slot_findings(inputs: DiagnosisInput) -> list[Observation]:
         (_slot_name(inputs, history[-1]), _diagnose_slot(inputs, history))
         for _, history in sorted(histories.items())
         if not inputs.service.hold_reason(history[-1].slot)
+        if not (inputs.service.is_stopped and history[-1].is_terminal)
         if history[-1].name not in awaiting_owner or history[-1].status.error
     )
     missing = inputs.view.desired - len(histories)
