@@ -10,10 +10,10 @@ from skep.client import Cluster
 from skep.domain.base import Struct, replace
 from skep.domain.confidential import conceal
 from skep.domain.members import find_leader
-from skep.domain.messages.control import ServiceUrl, ServiceView, StackStatus, StackView
+from skep.domain.messages.control import ServiceUrl, ServiceView, StackVerdict, StackView
 from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.stacks import StackRevision
-from skep.domain.rows.updates import UpdateState
+from skep.domain.rows.updates import RevisionOutcome, UpdateState
 from skep.domain.rows.users import Permissions
 from skep.explain import diff as differ
 from skep.explain import following, releases
@@ -42,8 +42,10 @@ from skep.ui.services import offer_changes
 # Maximum number of tasks listed for a service, including terminal tasks.
 MAX_TASKS = 200
 
+_UNDONE = (RevisionOutcome.ROLLED_BACK, RevisionOutcome.PARTIALLY_ROLLED_BACK, RevisionOutcome.DOWN)
 
-class TaskDetails(Struct, frozen=True, kw_only=True):
+
+class TaskDetails(Struct, frozen=True, kw_only=True, omit_defaults=False):
     """A current or past task, as shown on a service's detail page."""
 
     id: str
@@ -65,7 +67,7 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     offers: tuple[Offer, ...] = ()
 
 
-class RevisionDetails(Struct, frozen=True, kw_only=True):
+class RevisionDetails(Struct, frozen=True, kw_only=True, omit_defaults=False):
     """A service or stack revision, as shown on a detail page."""
 
     number: int
@@ -137,7 +139,7 @@ async def service(cluster: Cluster, params: Params) -> ServiceDetails:
     alert = await remedies.build_alert(
         () if is_quiet else explanation.findings,
         shown,
-        describe_failure(service.update, _name_releases(deploys)),
+        describe_failure(service.update, _name_releases(deploys), [inputs.view]),
         loss if inputs.view.is_converged or _is_short(inputs.view) else None,
     )
     offers = offer_changes(inputs.view, [row.number for row in inputs.revisions])
@@ -239,7 +241,8 @@ def _name_releases(deploys: Sequence[StackRevision]) -> dict[int, str]:
     messages = {row.number: row.message for row in deploys}
     for row in deploys:
         if row.restores and not row.message:
-            messages[row.number] = f"Rollback to {name_release(row.restores, messages)}"
+            kind = "Rollback" if row.partial is None else "Partial rollback"
+            messages[row.number] = f"{kind} to {name_release(row.restores, messages)}"
     return messages
 
 
@@ -272,6 +275,8 @@ class StackDetails(Struct, frozen=True, kw_only=True):
 
     name: str
     revision: int
+    current_release: int | None
+    """The latest release that has completed. Absent during a rollback, and after `skep down`."""
     urls: tuple[ServiceUrl, ...]
     offers: tuple[Offer, ...]
     removal: Offer
@@ -302,7 +307,7 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
     diagnosis = await cluster.stacks.why(current.id, cli_flags=str(params.get("at", "")))
     tasks = () if diagnosis.is_healthy else await cluster.tasks.list(stack=current.id, all=True)
     problems, progress = _split_findings(view, diagnosis, tasks, cluster.clock.wall())
-    rollout = rollouts.describe_stack(view)
+    rollout = rollouts.describe_stack(view, {row.number for row in deploys if row.restores})
     shown = () if rollout is None else rollout.offers
     remedies = Remedies(cluster, {item.service.name: item.service for item in views}, name)
     nodes = await cluster.nodes.list() if problems else ()
@@ -310,20 +315,23 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
     alert = await remedies.build_alert(
         problems,
         shown,
-        describe_failure(current.update, messages),
+        describe_failure(current.update, messages, views),
         next(filter(None, losses), None),
     )
-    has_history = len(entries) > 1
     # After an automatic rollback, the button would seem to undo the failed release.
-    is_settled = rollout is None and view.status is not StackStatus.ROLLED_BACK
+    is_rolled_back = view.verdict is StackVerdict.ROLLED_BACK or bool(
+        current.update and current.update.state.is_rollback
+    )
+    can_undo = rollout is None and not is_rolled_back and len(entries) > 1
     offers = (
         Offer("Edit", "deploy", stack=name, href=f"/deploy/{name}"),
         *lifecycle.offer_for_stack(current, views),
-        *[Offer("Roll back", "rollback-stack", ref, stack=name)] * (is_settled and has_history),
+        *[Offer("Roll back", "rollback-stack", ref, stack=name)] * can_undo,
     )
     return StackDetails(
         name=name,
         revision=current.revision,
+        current_release=_find_current_release(entries),
         urls=view.urls,
         offers=without_repeats(offers, () if alert is None else alert.offers),
         removal=Offer("Remove", "remove-stack", ref, title=f"Remove stack {name}", stack=name),
@@ -344,6 +352,16 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
         masked_file=await compute(stacks.write, conceal(current.spec)),
         can_read_logs=(await cluster.users.permissions(stack=name)).can_read_logs,
     )
+
+
+def _find_current_release(entries: Sequence[Release]) -> int | None:
+    for entry in entries:
+        # A release is superseded as soon as the next one starts.
+        if entry.outcome in (RevisionOutcome.CURRENT, RevisionOutcome.SUPERSEDED):
+            return entry.number
+        if entry.outcome in _UNDONE:
+            break
+    return None
 
 
 def _split_findings(

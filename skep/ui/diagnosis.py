@@ -13,6 +13,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.updates import StackUpdate, UpdateState, UpdateStatus
+from skep.domain.stackstatus import is_settled
 from skep.explain.advice import Action
 from skep.explain.services import Finding
 from skep.explain.stacks import failure as describe_stack_failure
@@ -43,11 +44,12 @@ LABELS: Mapping[str, str] = {
 
 LINKS = ("logs", "usage")
 
-_ROLLBACKS = ("abort", "rollback", "rollback-stack")
+ROLLBACKS = ("abort", "rollback", "rollback-stack")
+"""The changes that undo a release."""
+
 _FAILURES = {
     UpdateState.PAUSED: "is paused",
     UpdateState.ROLLBACK_STARTED: "is being rolled back",
-    UpdateState.ROLLBACK_PAUSED: "could not be rolled back",
     UpdateState.ROLLBACK_COMPLETED: "was rolled back",
 }
 _IN_PROGRESS = (Phase.STARTING, Phase.UPDATING, Phase.RUNNING, Phase.REMOVING)
@@ -92,7 +94,7 @@ def without_repeats(offers: Iterable[Offer], shown: Iterable[Offer] = ()) -> tup
     """Return the offers that repeat no earlier one. All ways to undo a release count as one."""
 
     def identify(offer: Offer) -> object:
-        return "rollback" if offer.change in _ROLLBACKS else (offer.change, offer.params.get("ref"))
+        return "rollback" if offer.change in ROLLBACKS else (offer.change, offer.params.get("ref"))
 
     unique: dict[object, Offer] = {}
     for offer in offers:
@@ -102,14 +104,29 @@ def without_repeats(offers: Iterable[Offer], shown: Iterable[Offer] = ()) -> tup
     return tuple(unique.values())
 
 
-def describe_failure(update: StackUpdate | UpdateStatus | None, names: Mapping[int, str]) -> str:
-    """Return one sentence about a failed release, or "". `names` has the releases' names."""
+def describe_failure(
+    update: StackUpdate | UpdateStatus | None,
+    names: Mapping[int, str],
+    views: Iterable[ServiceView],
+) -> str:
+    """Return one sentence about a failed release, or "" if that is not the current problem.
+
+    It is not if the restored release fails too. `names` has the releases' names.
+    """
     if update is None or not update.reason or update.state not in _FAILURES:
         return ""
-    reason = describe_stack_failure(update) if isinstance(update, StackUpdate) else update.reason
     is_partial = isinstance(update, StackUpdate) and update.partial is not None
+    is_undone = update.state is UpdateState.ROLLBACK_COMPLETED and not is_partial
+    if is_undone and any(map(_has_outage, views)):
+        return ""
+    reason = describe_stack_failure(update) if isinstance(update, StackUpdate) else update.reason
     outcome = _FAILURES[update.state] + " in part" * is_partial
     return f"release {name_release(update.revision, names)} {outcome}: {shorten_failure(reason)}"
+
+
+def _has_outage(view: ServiceView) -> bool:
+    service = view.service
+    return bool(service.failing_routes) or not (is_settled(view) or service.spec.mode.is_job)
 
 
 def name_release(number: int, names: Mapping[int, str]) -> str:
@@ -165,18 +182,20 @@ class Remedies:
             findings: The most important one comes first.
             shown: The offers that the page already has.
             failure: The result of `describe_failure`, which replaces the finding about the update.
+                If it is empty, that finding is the least important.
             loss: A loss of nodes that explains the findings.
         """
         if not findings:
             return None
         update = next((item for item in findings if item.subject == "update"), None)
-        first = update if failure and update is not None else findings[0]
+        retained = next((item.message for item in findings if item.subject == "storage"), "")
+        first = next((item for item in findings if (item is update) == bool(failure)), findings[0])
         actions = dict.fromkeys(action for item in (first, *findings) for action in item.actions)
         offers = [await self._offer(action) for action in actions if action.name not in LINKS]
         message = f"{first.subject}: {first.message}"
         alert = Alert(
             message=(failure or first.message) if first is update else message,
-            remedy=_summarize_advice(first),
+            remedy="; ".join(filter(None, (retained, _summarize_advice(first)))),
             offers=without_repeats(offers, shown),
             links=tuple(action for action in dict.fromkeys(first.actions) if action.name in LINKS),
             is_about_release=first is update,
@@ -207,4 +226,5 @@ class Remedies:
         # These changes run a spec that the user must be allowed to submit.
         revision = {"rollback": target.previous_revision, "run-job": target.revision}.get(name)
         title = f"{label}: {target.name}"
+        label += f" {target.name}" if self.stack else ""
         return Offer(label, name, params, title=title, service=target.id, revision=revision)

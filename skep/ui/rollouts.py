@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from skep.client.convergence import is_paused
 from skep.domain.base import Struct
@@ -11,7 +11,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.updates import StackUpdate, UpdateStatus
 from skep.explain.stacks import suggest_rollback, waiting_reasons
 from skep.ui.core.viewmodels import to_seconds
-from skep.ui.diagnosis import without_repeats
+from skep.ui.diagnosis import ROLLBACKS, without_repeats
 from skep.ui.offers import Offer
 
 
@@ -28,8 +28,11 @@ class Rollout(Struct, frozen=True, kw_only=True):
     offers: tuple[Offer, ...]
 
 
-def describe_stack(view: StackView) -> Rollout | None:
-    """Return the rollout of a stack's deploys and service updates, or None between releases."""
+def describe_stack(view: StackView, rollbacks: Container[int]) -> Rollout | None:
+    """Return the rollout of a stack's deploys and service updates, or None between releases.
+
+    `rollbacks` has the numbers of the revisions that restore an earlier one.
+    """
     name, update = view.stack.name, view.stack.update
     updating = [item.service for item in view.services if _is_open(item.service.update)]
     if update is None or not _is_open(update):
@@ -39,10 +42,11 @@ def describe_stack(view: StackView) -> Rollout | None:
     rows = {key: waiting.get(key, "") for key in (*changed, *(row.name for row in updating))}
     rows |= dict.fromkeys(update.removed, "will be removed last")
     offers = [offer for service in updating for offer in _offer_decisions(service, len(updating))]
-    if update.state.is_on_trial and (rollback := suggest_rollback(view)):
+    can_undo = update.state.is_on_trial and update.revision not in rollbacks
+    if can_undo and (rollback := suggest_rollback(view)):
         params = {"ref": name, **({"revision": rollback[0]} if rollback[0] else {})}
         offers.append(Offer("Roll back", "rollback-stack", params, stack=name))
-    return _build(update, rows, offers)
+    return _build(update, rows, offers, updating)
 
 
 def describe_services(services: Sequence[Service]) -> Rollout | None:
@@ -55,7 +59,7 @@ def describe_services(services: Sequence[Service]) -> Rollout | None:
     if update.state.is_on_trial and not update.is_restoring and latest.previous_revision:
         params, revision = {"ref": latest.name}, latest.previous_revision
         offers.append(Offer("Roll back", "rollback", params, service=latest.id, revision=revision))
-    return _build(update, {row.name: "" for row, _ in updates}, offers)
+    return _build(update, {row.name: "" for row, _ in updates}, offers, services)
 
 
 def _is_open(update: UpdateStatus | StackUpdate | None) -> bool:
@@ -74,12 +78,19 @@ def _offer_decisions(service: Service, count: int) -> Iterator[Offer]:
 
 
 def _build(
-    update: UpdateStatus | StackUpdate, services: dict[str, str], offers: Sequence[Offer]
+    update: UpdateStatus | StackUpdate,
+    rows: dict[str, str],
+    offers: Sequence[Offer],
+    services: Sequence[Service],
 ) -> Rollout:
+    updates = (row.update for row in services if row.update and _is_open(row.update))
+    if any(other.revision != update.revision for other in updates):
+        # One button could not say which release it undoes. Each service's page has its own.
+        offers = [offer for offer in offers if offer.change not in ROLLBACKS]
     return Rollout(
         revision=update.revision,
         state=update.state.value,
         started=to_seconds(update.started_at_ns),
-        services=services,
+        services=rows,
         offers=without_repeats(offers),
     )

@@ -76,11 +76,13 @@ def is_served(address: str) -> bool:
 def test_checklist(admin: Browser, cluster: LocalCluster, tmp_path: Path) -> None:
     admin.click("Production checklist (6 of 11 passed)", "summary")
     admin.sees("with 1 available node", "skep backup policy")
-    capture(admin, tmp_path / "checklist")
     admin.click("Show join command")
     confirm(admin, "Show join command", "secret token")
     admin.sees(f"skep join {cluster.skep('join-token', 'worker', '-q').strip()}")
     admin.click("Close")
+    capture(admin, tmp_path / "checklist")
+    # A change of the color scheme redraws the page.
+    admin.click("Production checklist (6 of 11 passed)", "summary")
     admin.click("Dismiss")
     assert "Production checklist" not in admin.text()
     admin.click("Nodes")

@@ -109,7 +109,7 @@ def running_shop(directory: Path) -> Iterator[Shop]:
 
 def check_screens(visitor: Visitor, directory: Path) -> None:
     """Save each page's first screen, and check what must hold for all of them."""
-    window, problems = visitor.window, []
+    window, problems = visitor.window, list[str]()
     directory.mkdir()
     for screen, (width, height) in SCREENS.items():
         window.resize(width, height)
@@ -124,6 +124,7 @@ def check_screens(visitor: Visitor, directory: Path) -> None:
                 "a confidential value": PASSWORD in text,
                 "a whole digest or ID": re.search(r"[0-9a-f]{40}|\b[0-9a-z]{25}\b", prose),
                 "repeated rollbacks": sum(label.startswith("Roll back") for label in labels) > 1,
+                "a missing value": re.search(r"\b(undefined|NaN)\b", text),
                 "overflow": window.run("return document.documentElement.scrollWidth") > width,
             }
             problems += (f"{screen} {path}: {name}" for name, fault in faults.items() if fault)

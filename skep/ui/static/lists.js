@@ -39,7 +39,7 @@ const LISTS = {
     kind: "stack",
     parts: ["git"],
     items: listStacks,
-    heads: ["Stack", "State", "Services", "Release", "Updated"],
+    heads: ["Stack", "State", "Services", "Last deploy", "Updated"],
     extraHeads: (live) => (live.all("git").size ? ["Git"] : []),
     row: (live, stack) => [
       linkTo("stack", stack.name),
@@ -128,7 +128,7 @@ export const file = detailPage("file", "Configs and secrets", async (live, ref) 
   const { is_secret: isSecret } = live.named("file", ref) ?? {};
   const details = await query("file", isSecret ? { ref, is_secret: 1 } : { ref });
   const content = maskedFile("Content");
-  content.show(details.content, details.content && PLACEHOLDER);
+  if (!isSecret) content.show(details.content, details.content && PLACEHOLDER);
   return [
     el("p", {}, "Used by ", details.services.length ? linksTo("service", details.services) : "no service"),
     buttons(details.offers),

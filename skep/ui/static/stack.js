@@ -87,6 +87,10 @@ export function stack(main, live, ref, firstTab) {
       show();
     },
     (error) => {
+      if (details && !live.named("stack", ref)) {
+        fill(main, el("h1", {}, ref), el("p", { class: "summary" }, "This stack was removed."));
+        return;
+      }
       fill(problem, error.message);
       if (live.named("stack", ref)) loader.refresh(RETRY_MS);
     },
@@ -116,16 +120,11 @@ function renderCommit({ commit, is_dirty: isDirty }) {
   return commit ? [copyable(commit, commit.slice(0, COMMIT_LENGTH)), isDirty ? " with local changes" : null] : null;
 }
 
-/** Returns the latest release that has completed. It counts as superseded as soon as the next one starts. */
-function findCurrent({ revisions }) {
-  return revisions[0]?.outcome === "down" ? undefined : revisions.find(({ outcome }) => ["current", "superseded"].includes(outcome));
-}
-
 /** Renders the stack's URLs, its current release, its repository and its expiry. */
 function renderSummary(live, name, details) {
   const [git, expires] = [live.named("git", name), live.named("stack", name)?.expires];
   const urls = details?.urls ?? [];
-  const release = details && findCurrent(details);
+  const release = details?.revisions.find(({ number }) => number === details.current_release);
   return [
     urls.length ? el("p", { class: "urls" }, urls.slice(0, MAX_URLS).map(renderUrl), urls.length > MAX_URLS ? el("span", { class: "summary" }, `and ${urls.length - MAX_URLS} more`) : null) : null,
     release ? el("p", { class: "summary" }, "Current release: ", el("strong", {}, releaseName(release)), release.author && ` by ${release.author}`, ", ", ago(release.created), " ", renderCommit(release)) : null,
@@ -162,7 +161,7 @@ function releasesTab(container, live, name) {
     release.author,
     ago(release.created),
     renderCommit(release),
-    el("div", { class: "prose" }, release === findCurrent(details) ? "current" : release.outcome, release.failure ? el("div", { class: "problem" }, abbreviate(release.failure)) : null),
+    el("div", { class: "prose" }, release.number === details.current_release ? "current" : release.outcome, release.failure ? el("div", { class: "problem" }, abbreviate(release.failure)) : null),
     el("div", { class: "buttons" }, details.can_read_logs ? revisionLogsLink(release.number, `/stack/${encodeURIComponent(name)}/logs`) : null, rowButtons(release.offers)),
   ];
   fill(container);

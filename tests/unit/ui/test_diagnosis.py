@@ -10,9 +10,10 @@ import pytest
 
 from skep import client
 from skep.domain.rows.nodes import Node
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.users import UserRole
 from skep.ui.changes import plan_or_apply
-from tests.support.inprocess.agents import Exit, Hold
+from tests.support.inprocess.agents import Exit, Hold, Reject
 from tests.support.inprocess.cluster import ADDRESSES
 from tests.support.inprocess.shell import Shell
 from tests.support.ui import list_offers, read_page
@@ -20,7 +21,7 @@ from tests.support.ui import list_offers, read_page
 PAGES = [("stack", "shop"), ("service", "shop_web")]
 
 
-def deploy(shell: Shell, release: int, *flags: str, **update: object) -> None:
+def deploy(shell: Shell, release: int, *flags: str, db_image: str = "", **update: object) -> None:
     web = {
         "command": f"serve --token=secret{release}",
         "environment": {"PASSWORD": f"secret{release}"},
@@ -29,7 +30,7 @@ def deploy(shell: Shell, release: int, *flags: str, **update: object) -> None:
     services = {
         "web": web,
         "mail": {"command": f"send {release}", "depends_on": ["web"]},
-        "db": {"command": "store", "volumes": ["data:/data"]},
+        "db": {"image": db_image or "store:1", "volumes": ["data:/data"]},
     }
     file = shell.file(json.dumps({"services": services, "volumes": {"data": {}}}))
     shell.skep(f"stack deploy -c {file} shop", "-m", f"Change {release}", *flags)
@@ -122,3 +123,94 @@ def test_masked_forms_have_no_confidential_value(shell: Shell) -> None:
     for rest in (stack, service, diff, plan):
         assert "secret1" not in str(rest)
         assert "secret2" not in str(rest)
+
+
+def list_undo_labels(data: object) -> list[str]:
+    return [label for label in list_labels(data) if label.startswith(("Abort", "Roll back"))]
+
+
+@pytest.mark.parametrize(("page", "ref"), PAGES)
+def test_outage_comes_before_an_earlier_rollback(shell: Shell, page: str, ref: str) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_web", Exit(3), revision=2)
+    deploy(shell, 2, failure_action="rollback")
+    assert read("stack", "shop")["current_release"] == 3
+    shell.cluster.agents.script("shop_web", Exit(7))
+    shell.cluster.advance(30)
+    data = read(page, ref)
+    assert "non-zero exit (7)" in data["alert"]["message"]
+    assert not data["alert"]["is_about_release"]
+    assert not list_undo_labels(data)
+
+
+def test_button_on_a_stack_names_its_service(shell: Shell) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_db", Reject("no such image"))
+    shell.cluster.report(shell.cluster.task("shop_db.1"), TaskState.FAILED)
+    shell.cluster.advance(30)
+    assert list_labels(read("stack", "shop")["alert"]) == ["Restart shop_db"]
+    assert list_labels(read("service", "shop_db")["alert"]) == ["Restart"]
+
+
+@pytest.mark.parametrize(("page", "ref"), PAGES)
+def test_failed_rollback_shows_its_own_cause(shell: Shell, page: str, ref: str) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_web", Exit(7))
+    shell.cluster.agents.script("shop_web", Exit(3), revision=2)
+    deploy(shell, 2, failure_action="rollback", order="stop-first")
+    data = read(page, ref)
+    assert data["rollout"]["state"] == "rollback_paused"
+    assert "non-zero exit (7)" in data["alert"]["message"]
+    assert [link["name"] for link in data["alert"]["links"]] == ["logs"]
+    assert read("stack", "shop")["current_release"] is None
+
+
+def test_partial_rollback_says_what_has_stayed(shell: Shell) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_web", Exit(3), revision=2)
+    deploy(shell, 2, db_image="store:2", failure_action="rollback")
+    data = read("stack", "shop")
+    assert "was rolled back in part" in data["alert"]["message"]
+    assert data["alert"]["remedy"].startswith("shop_db stays on its new version")
+    assert data["revisions"][0]["message"] == "Partial rollback to #1 (Change 1)"
+
+
+def test_manual_rollback_offers_no_rollback(shell: Shell) -> None:
+    deploy(shell, 1)
+    deploy(shell, 2)
+    shell.cluster.agents.script("shop_web", Hold())
+    assert shell.skep("rollback -p shop -d") == 0
+    shell.cluster.advance(5)
+    data = read("stack", "shop")
+    assert (data["rollout"]["revision"], data["current_release"]) == (3, None)
+    assert not list_undo_labels(data)
+
+
+def test_independent_releases_share_no_rollback(shell: Shell) -> None:
+    deploy(shell, 1)
+    for name in ("shop_web", "shop_mail"):
+        shell.cluster.agents.script(name, Hold())
+        assert shell.skep(f"service update {name} --env-add A=1 -d") == 0
+    shell.cluster.advance(5)
+    data = read("stack", "shop")
+    assert (set(data["rollout"]["services"]), data["current_release"]) == (
+        {"shop_web", "shop_mail"},
+        1,
+    )
+    assert not list_undo_labels(data)
+    assert list_undo_labels(read("service", "shop_web")) == ["Roll back"]
+
+
+@pytest.mark.parametrize(("page", "ref"), [("stack", "shop"), ("service", "shop_db")])
+def test_stopped_service_is_no_problem(shell: Shell, page: str, ref: str) -> None:
+    deploy(shell, 1)
+    assert shell.skep("stop -p shop") == 0
+    assert read(page, ref)["alert"] is None
+    assert shell.skep("why -p shop") == 0
+
+
+def test_empty_values_are_sent(shell: Shell) -> None:
+    """The scripts would otherwise show "undefined"."""
+    assert shell.skep("service create --name solo --engine process -- serve") == 0, shell.err
+    data = read("service", "solo")
+    assert data["revisions"][0]["message"] == data["revisions"][0]["author"] == ""
