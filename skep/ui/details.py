@@ -10,7 +10,7 @@ from skep.client import Cluster
 from skep.domain.base import Struct, replace
 from skep.domain.confidential import conceal
 from skep.domain.members import find_leader
-from skep.domain.messages.control import ServiceUrl, ServiceView, StackVerdict, StackView
+from skep.domain.messages.control import ServiceUrl, ServiceView, StackView
 from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.stacks import StackRevision
 from skep.domain.rows.updates import RevisionOutcome, UpdateState
@@ -42,7 +42,11 @@ from skep.ui.services import offer_changes
 # Maximum number of tasks listed for a service, including terminal tasks.
 MAX_TASKS = 200
 
-_UNDONE = (RevisionOutcome.ROLLED_BACK, RevisionOutcome.PARTIALLY_ROLLED_BACK, RevisionOutcome.DOWN)
+_UNDONE = (
+    RevisionOutcome.ROLLED_BACK,
+    RevisionOutcome.PARTIALLY_ROLLED_BACK,
+    RevisionOutcome.ABORTED,
+)
 
 
 class TaskDetails(Struct, frozen=True, kw_only=True, omit_defaults=False):
@@ -318,11 +322,8 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
         describe_failure(current.update, messages, views),
         next(filter(None, losses), None),
     )
-    # After an automatic rollback, the button would seem to undo the failed release.
-    is_rolled_back = view.verdict is StackVerdict.ROLLED_BACK or bool(
-        current.update and current.update.state.is_rollback
-    )
-    can_undo = rollout is None and not is_rolled_back and len(entries) > 1
+    # After a rollback, the button would seem to undo the release that is undone already.
+    can_undo = rollout is None and len(entries) > 1 and entries[1].outcome not in _UNDONE
     offers = (
         Offer("Edit", "deploy", stack=name, href=f"/deploy/{name}"),
         *lifecycle.offer_for_stack(current, views),
@@ -359,7 +360,7 @@ def _find_current_release(entries: Sequence[Release]) -> int | None:
         # A release is superseded as soon as the next one starts.
         if entry.outcome in (RevisionOutcome.CURRENT, RevisionOutcome.SUPERSEDED):
             return entry.number
-        if entry.outcome in _UNDONE:
+        if entry.outcome in (*_UNDONE, RevisionOutcome.DOWN):
             break
     return None
 

@@ -44,9 +44,8 @@ LABELS: Mapping[str, str] = {
 
 LINKS = ("logs", "usage")
 
-ROLLBACKS = ("abort", "rollback", "rollback-stack")
-"""The changes that undo a release."""
-
+_ROLLBACKS = ("abort", "rollback", "rollback-stack")
+_ABOUT_RELEASE = ("update", "rollback", "storage")
 _FAILURES = {
     UpdateState.PAUSED: "is paused",
     UpdateState.ROLLBACK_STARTED: "is being rolled back",
@@ -94,7 +93,7 @@ def without_repeats(offers: Iterable[Offer], shown: Iterable[Offer] = ()) -> tup
     """Return the offers that repeat no earlier one. All ways to undo a release count as one."""
 
     def identify(offer: Offer) -> object:
-        return "rollback" if offer.change in ROLLBACKS else (offer.change, offer.params.get("ref"))
+        return "rollback" if offer.change in _ROLLBACKS else (offer.change, offer.params.get("ref"))
 
     unique: dict[object, Offer] = {}
     for offer in offers:
@@ -111,15 +110,14 @@ def describe_failure(
 ) -> str:
     """Return one sentence about a failed release, or "" if that is not the current problem.
 
-    It is not if the restored release fails too. `names` has the releases' names.
+    It is not if a service fails after the rollback. `names` has the releases' names.
     """
     if update is None or not update.reason or update.state not in _FAILURES:
         return ""
-    is_partial = isinstance(update, StackUpdate) and update.partial is not None
-    is_undone = update.state is UpdateState.ROLLBACK_COMPLETED and not is_partial
-    if is_undone and any(map(_has_outage, views)):
+    if update.state is UpdateState.ROLLBACK_COMPLETED and any(map(_has_outage, views)):
         return ""
     reason = describe_stack_failure(update) if isinstance(update, StackUpdate) else update.reason
+    is_partial = isinstance(update, StackUpdate) and update.partial is not None
     outcome = _FAILURES[update.state] + " in part" * is_partial
     return f"release {name_release(update.revision, names)} {outcome}: {shorten_failure(reason)}"
 
@@ -182,14 +180,15 @@ class Remedies:
             findings: The most important one comes first.
             shown: The offers that the page already has.
             failure: The result of `describe_failure`, which replaces the finding about the update.
-                If it is empty, that finding is the least important.
+                If it is empty, the findings about the release are the least important.
             loss: A loss of nodes that explains the findings.
         """
         if not findings:
             return None
         update = next((item for item in findings if item.subject == "update"), None)
         retained = next((item.message for item in findings if item.subject == "storage"), "")
-        first = next((item for item in findings if (item is update) == bool(failure)), findings[0])
+        others = (item for item in findings if item.subject not in _ABOUT_RELEASE)
+        first = update if failure and update is not None else next(others, findings[0])
         actions = dict.fromkeys(action for item in (first, *findings) for action in item.actions)
         offers = [await self._offer(action) for action in actions if action.name not in LINKS]
         message = f"{first.subject}: {first.message}"

@@ -11,7 +11,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.updates import StackUpdate, UpdateStatus
 from skep.explain.stacks import suggest_rollback, waiting_reasons
 from skep.ui.core.viewmodels import to_seconds
-from skep.ui.diagnosis import ROLLBACKS, without_repeats
+from skep.ui.diagnosis import without_repeats
 from skep.ui.offers import Offer
 
 
@@ -35,7 +35,7 @@ def describe_stack(view: StackView, rollbacks: Container[int]) -> Rollout | None
     """
     name, update = view.stack.name, view.stack.update
     updating = [item.service for item in view.services if _is_open(item.service.update)]
-    if update is None or not _is_open(update):
+    if update is None or not _is_open(update) or _only_restarts(update):
         return describe_services(updating)
     waiting = waiting_reasons(view)
     changed = (change.name for change in update.services if not change.is_retained)
@@ -44,9 +44,11 @@ def describe_stack(view: StackView, rollbacks: Container[int]) -> Rollout | None
     offers = [offer for service in updating for offer in _offer_decisions(service, len(updating))]
     can_undo = update.state.is_on_trial and update.revision not in rollbacks
     if can_undo and (rollback := suggest_rollback(view)):
-        params = {"ref": name, **({"revision": rollback[0]} if rollback[0] else {})}
-        offers.append(Offer("Roll back", "rollback-stack", params, stack=name))
-    return _build(update, rows, offers, updating)
+        target = rollback[0]
+        params = {"ref": name, **({"revision": target} if target else {})}
+        label = f"Roll back to #{target}" if target else "Roll back"
+        offers.append(Offer(label, "rollback-stack", params, stack=name))
+    return _build(update, rows, offers)
 
 
 def describe_services(services: Sequence[Service]) -> Rollout | None:
@@ -58,12 +60,18 @@ def describe_services(services: Sequence[Service]) -> Rollout | None:
     latest, update = max(updates, key=lambda item: item[1].revision)
     if update.state.is_on_trial and not update.is_restoring and latest.previous_revision:
         params, revision = {"ref": latest.name}, latest.previous_revision
-        offers.append(Offer("Roll back", "rollback", params, service=latest.id, revision=revision))
-    return _build(update, {row.name: "" for row, _ in updates}, offers, services)
+        label = f"Roll back {latest.name}" if len(updates) > 1 else "Roll back"
+        offers.append(Offer(label, "rollback", params, service=latest.id, revision=revision))
+    return _build(update, {row.name: "" for row, _ in updates}, offers)
 
 
 def _is_open(update: UpdateStatus | StackUpdate | None) -> bool:
     return update is not None and (update.state.is_active or update.state.is_paused)
+
+
+def _only_restarts(update: StackUpdate) -> bool:
+    """Return whether an update only restarts the dependents of a service, outside a deploy."""
+    return bool(update.services) and not any(change.revision for change in update.services)
 
 
 def _offer_decisions(service: Service, count: int) -> Iterator[Offer]:
@@ -72,25 +80,18 @@ def _offer_decisions(service: Service, count: int) -> Iterator[Offer]:
     if service.canary is not None and service.canary.phase.keeps_stable:
         if service.canary.phase.is_undecided:
             yield Offer(f"Promote{suffix}", "promote", params, service=service.id)
-        yield Offer("Abort", "abort", params, service=service.id)
+        yield Offer(f"Abort{suffix}", "abort", params, service=service.id)
     elif is_paused(service):
         yield Offer(f"Resume{suffix or ' update'}", "resume", params, service=service.id)
 
 
 def _build(
-    update: UpdateStatus | StackUpdate,
-    rows: dict[str, str],
-    offers: Sequence[Offer],
-    services: Sequence[Service],
+    update: UpdateStatus | StackUpdate, services: dict[str, str], offers: Sequence[Offer]
 ) -> Rollout:
-    updates = (row.update for row in services if row.update and _is_open(row.update))
-    if any(other.revision != update.revision for other in updates):
-        # One button could not say which release it undoes. Each service's page has its own.
-        offers = [offer for offer in offers if offer.change not in ROLLBACKS]
     return Rollout(
         revision=update.revision,
         state=update.state.value,
         started=to_seconds(update.started_at_ns),
-        services=rows,
+        services=services,
         offers=without_repeats(offers),
     )

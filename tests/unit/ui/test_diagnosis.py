@@ -29,7 +29,10 @@ def deploy(shell: Shell, release: int, *flags: str, db_image: str = "", **update
     }
     services = {
         "web": web,
-        "mail": {"command": f"send {release}", "depends_on": ["web"]},
+        "mail": {
+            "command": f"send {release}",
+            "depends_on": {"web": {"condition": "service_started", "restart": True}},
+        },
         "db": {"image": db_image or "store:1", "volumes": ["data:/data"]},
     }
     file = shell.file(json.dumps({"services": services, "volumes": {"data": {}}}))
@@ -173,6 +176,9 @@ def test_partial_rollback_says_what_has_stayed(shell: Shell) -> None:
     assert "was rolled back in part" in data["alert"]["message"]
     assert data["alert"]["remedy"].startswith("shop_db stays on its new version")
     assert data["revisions"][0]["message"] == "Partial rollback to #1 (Change 1)"
+    shell.cluster.agents.script("shop_mail", Exit(7))
+    shell.cluster.advance(30)
+    assert read("stack", "shop")["alert"]["message"].startswith("shop_mail.1: ")
 
 
 def test_manual_rollback_offers_no_rollback(shell: Shell) -> None:
@@ -186,7 +192,7 @@ def test_manual_rollback_offers_no_rollback(shell: Shell) -> None:
     assert not list_undo_labels(data)
 
 
-def test_independent_releases_share_no_rollback(shell: Shell) -> None:
+def test_rollback_of_one_of_several_releases_names_it(shell: Shell) -> None:
     deploy(shell, 1)
     for name in ("shop_web", "shop_mail"):
         shell.cluster.agents.script(name, Hold())
@@ -197,8 +203,30 @@ def test_independent_releases_share_no_rollback(shell: Shell) -> None:
         {"shop_web", "shop_mail"},
         1,
     )
-    assert not list_undo_labels(data)
+    assert list_undo_labels(data) == ["Roll back shop_mail"]
     assert list_undo_labels(read("service", "shop_web")) == ["Roll back"]
+
+
+def test_service_update_that_restarts_a_dependent_is_its_own_release(shell: Shell) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_web", Hold(), revision=2)
+    assert shell.skep("service update shop_web --env-add A=1 -d") == 0
+    shell.cluster.advance(5)
+    update = shell.cluster.stack("shop").update
+    assert update is not None
+    assert (update.state.is_active, update.revision) == (True, 1)
+    data = read("stack", "shop")
+    assert data["rollout"]["revision"] == 2
+    assert [offer["change"] for offer in data["rollout"]["offers"]] == ["rollback"]
+
+
+def test_rollback_is_offered_unless_the_latest_release_is_one(shell: Shell) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_db", Exit(3), revision=2)
+    shell.skep("service update shop_db --env-add A=1 --update-failure-action rollback")
+    assert not list_undo_labels(read("stack", "shop"))
+    assert shell.skep("service update shop_db --env-add A=2") == 0
+    assert list_undo_labels(read("stack", "shop")) == ["Roll back"]
 
 
 @pytest.mark.parametrize(("page", "ref"), [("stack", "shop"), ("service", "shop_db")])
