@@ -200,7 +200,7 @@ def push(site: Site, version: str) -> str:
     """Push a commit to the followed stack's repository, call the webhook, and return the ID."""
     commit_id = site.git.commit({"compose.yaml": BLOG, "index.html": version})
     signature = hmac.new(site.webhook_secret.encode(), b"{}", "sha256").hexdigest()
-    url = f"https://{ADDRESSES['m1']}:7417/hooks/git/blog"
+    url = f"https://{ADDRESSES['m2']}:7417/hooks/git/blog"
     options = ("-k", "-d{}", f"-HX-Hub-Signature-256: sha256={signature}", "-o/dev/null")
     assert curl(*options, "-w%{http_code}", url) == "202"
     return commit_id
@@ -335,7 +335,7 @@ def kill_installation() -> None:
 
 
 def run_upgrade(site: Site) -> None:
-    """Upgrade in three attempts. Push a commit under an old leader, and one under a new leader."""
+    """Upgrade in three attempts. Push under an old leader, a new one, and during the last step."""
     containers = list_containers()
     kill_command(site)
     assert list_containers() == containers
@@ -343,17 +343,20 @@ def run_upgrade(site: Site) -> None:
 
     containers = list_containers()
     skep("cluster", "transfer-leader", "m2")
-    commit_id = push(site, "v3")
+    push(site, "superseded")
     eventually(lambda: "to be upgraded" in read_source()["error"], SETTLED_S, "the commit waits")
     kill_installation()
     assert list_containers() == containers
     assert download(BLOG_PORT) == {"v2"}
 
-    log(skep("upgrade", PACKAGE, "--all"))
+    with ThreadPoolExecutor() as pool:
+        output = pool.submit(skep, "upgrade", PACKAGE, "--all")
+        inside("m1", "sh", "-c", "until systemctl is-active -q skep-upgrade; do :; done")
+        commit_id = push(site, "v3")
+        log(output.result())
     assert set(list_releases().values()) == {site.upgrade.new_version}
+    assert not any(inside(name, "dpkg", "--audit", check=False) for name in MANAGERS)
     wait_for_blog(commit_id, "v3")
-    audit = ("dpkg", "--audit")
-    eventually(lambda: not any(inside(name, *audit, check=False) for name in MANAGERS), SETTLED_S)
 
 
 def check_unchanged_deploys(site: Site) -> None:
@@ -400,7 +403,7 @@ def check_upgrade(site: Site) -> None:
     orders, reads = asyncio.run(run_under_load(site, run_upgrade, check_unchanged_deploys))
     assert (orders.failures, reads.failures) == ([], [])
     assert list_unchanged() == containers
-    assert set(reads.served_by) == {"v1", "v2", "v3"}
+    assert set(reads.served_by) - {"superseded"} == {"v1", "v2", "v3"}
     acknowledged = {response.removeprefix("v2 ") for response in orders.served_by}
     assert len(acknowledged) == orders.total > 0
     assert list_orders() == list_receipts() == site.backed_up | acknowledged

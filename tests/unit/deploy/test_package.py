@@ -134,21 +134,18 @@ def test_scripts_are_executable_and_valid(name: str) -> None:
     subprocess.run(("sh", "-n", path), check=True)
 
 
-@pytest.mark.parametrize("has_systemd", [True, False])
-def test_daemons_are_restarted_before_the_slow_compilation(
-    tmp_path: Path, has_systemd: bool
-) -> None:
-    """Until then, they can import modules of another release."""
+@pytest.mark.parametrize("is_running", [True, False])
+def test_compilation_does_not_delay_the_restart(tmp_path: Path, is_running: bool) -> None:
+    """Until their restart, the daemons can import modules of another release."""
     script = (PACKAGE / "debian/postinst").read_text()
-    script = script.replace("/opt/skep/bin/python3", "echo")
+    script = re.sub("/opt/skep/bin/python3|systemd-run", r"echo \g<0>", script)
     script = re.sub(r" /(run|etc|usr/local)/", r" \1/", script)
-    if has_systemd:
-        (tmp_path / "run/systemd/system").mkdir(parents=True)
-    stubs = 'getent() { :; }; systemctl() { echo "$@"; }\n'
+    (tmp_path / "run/systemd/system").mkdir(parents=True)
+    stubs = f"getent() {{ :; }}; systemctl() {{ [ $1 != is-active ] || {is_running}; }}\n".lower()
     command = ("sh", "-c", stubs + script, "postinst", "configure")
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60.0)
-    restarts = ["try-restart"] * 4 if has_systemd else []
-    assert re.findall("try-restart|compileall", output) == [*restarts, "compileall"]
+    assert "compileall" in output
+    assert output.startswith("systemd-run") == is_running
 
 
 @pytest.mark.parametrize(
