@@ -322,8 +322,7 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
         describe_failure(current.update, messages, views),
         next(filter(None, losses), None),
     )
-    # After a rollback, the button would seem to undo the release that is undone already.
-    can_undo = rollout is None and len(entries) > 1 and entries[1].outcome not in _UNDONE
+    can_undo = rollout is None and _has_release_to_undo(entries)
     offers = (
         Offer("Edit", "deploy", stack=name, href=f"/deploy/{name}"),
         *lifecycle.offer_for_stack(current, views),
@@ -353,6 +352,14 @@ async def stack(cluster: Cluster, params: Params) -> StackDetails:
         masked_file=await compute(stacks.write, conceal(current.spec)),
         can_read_logs=(await cluster.users.permissions(stack=name)).can_read_logs,
     )
+
+
+def _has_release_to_undo(entries: Sequence[Release]) -> bool:
+    if len(entries) < 2:
+        return False
+    # After an automatic rollback, a button would seem to undo the release that has failed.
+    deploy = entries[0].revision
+    return not (entries[1].outcome in _UNDONE if deploy is None else deploy.is_automatic)
 
 
 def _find_current_release(entries: Sequence[Release]) -> int | None:

@@ -114,11 +114,12 @@ def describe_failure(
     """
     if update is None or not update.reason or update.state not in _FAILURES:
         return ""
-    if update.state is UpdateState.ROLLBACK_COMPLETED and any(map(_has_outage, views)):
+    partial = update.partial if isinstance(update, StackUpdate) else None
+    others = (view for view in views if partial is None or view.service.name not in partial.failed)
+    if update.state is UpdateState.ROLLBACK_COMPLETED and any(map(_has_outage, others)):
         return ""
     reason = describe_stack_failure(update) if isinstance(update, StackUpdate) else update.reason
-    is_partial = isinstance(update, StackUpdate) and update.partial is not None
-    outcome = _FAILURES[update.state] + " in part" * is_partial
+    outcome = _FAILURES[update.state] + " in part" * (partial is not None)
     return f"release {name_release(update.revision, names)} {outcome}: {shorten_failure(reason)}"
 
 

@@ -36,7 +36,7 @@ def describe_stack(view: StackView, rollbacks: Container[int]) -> Rollout | None
     name, update = view.stack.name, view.stack.update
     updating = [item.service for item in view.services if _is_open(item.service.update)]
     if update is None or not _is_open(update) or _only_restarts(update):
-        return describe_services(updating)
+        return describe_services(updating, names_service=True)
     waiting = waiting_reasons(view)
     changed = (change.name for change in update.services if not change.is_retained)
     rows = {key: waiting.get(key, "") for key in (*changed, *(row.name for row in updating))}
@@ -51,7 +51,9 @@ def describe_stack(view: StackView, rollbacks: Container[int]) -> Rollout | None
     return _build(update, rows, offers)
 
 
-def describe_services(services: Sequence[Service]) -> Rollout | None:
+def describe_services(
+    services: Sequence[Service], *, names_service: bool = False
+) -> Rollout | None:
     """Return the rollout of some services, or None if none of them is being updated."""
     updates = [(row, row.update) for row in services if row.update and _is_open(row.update)]
     if not updates:
@@ -60,7 +62,7 @@ def describe_services(services: Sequence[Service]) -> Rollout | None:
     latest, update = max(updates, key=lambda item: item[1].revision)
     if update.state.is_on_trial and not update.is_restoring and latest.previous_revision:
         params, revision = {"ref": latest.name}, latest.previous_revision
-        label = f"Roll back {latest.name}" if len(updates) > 1 else "Roll back"
+        label = f"Roll back {latest.name}" if names_service else "Roll back"
         offers.append(Offer(label, "rollback", params, service=latest.id, revision=revision))
     return _build(update, {row.name: "" for row, _ in updates}, offers)
 

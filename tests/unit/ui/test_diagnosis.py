@@ -181,7 +181,15 @@ def test_partial_rollback_says_what_has_stayed(shell: Shell) -> None:
     assert read("stack", "shop")["alert"]["message"].startswith("shop_mail.1: ")
 
 
-def test_manual_rollback_offers_no_rollback(shell: Shell) -> None:
+def test_failed_release_of_a_database_is_named_while_it_is_down(shell: Shell) -> None:
+    deploy(shell, 1)
+    shell.cluster.agents.script("shop_db", Exit(3), revision=2)
+    deploy(shell, 2, db_image="store:2")
+    shell.cluster.advance(60)
+    assert "was rolled back in part: shop_db.1: " in read("stack", "shop")["alert"]["message"]
+
+
+def test_manual_rollback_in_progress_offers_no_rollback(shell: Shell) -> None:
     deploy(shell, 1)
     deploy(shell, 2)
     shell.cluster.agents.script("shop_web", Hold())
@@ -190,6 +198,9 @@ def test_manual_rollback_offers_no_rollback(shell: Shell) -> None:
     data = read("stack", "shop")
     assert (data["rollout"]["revision"], data["current_release"]) == (3, None)
     assert not list_undo_labels(data)
+    shell.cluster.agents.reset()
+    shell.cluster.advance(120)
+    assert read("stack", "shop")["current_release"] == 3
 
 
 def test_rollback_of_one_of_several_releases_names_it(shell: Shell) -> None:
@@ -217,7 +228,7 @@ def test_service_update_that_restarts_a_dependent_is_its_own_release(shell: Shel
     assert (update.state.is_active, update.revision) == (True, 1)
     data = read("stack", "shop")
     assert data["rollout"]["revision"] == 2
-    assert [offer["change"] for offer in data["rollout"]["offers"]] == ["rollback"]
+    assert list_undo_labels(data) == ["Roll back shop_web"]
 
 
 def test_rollback_is_offered_unless_the_latest_release_is_one(shell: Shell) -> None:
