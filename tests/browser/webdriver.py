@@ -133,10 +133,14 @@ class Browser:
         """Click the element with this text or label."""
 
         def is_clicked() -> bool:
-            # The element may be re-rendered between the two calls.
+            element = self.find(selector, text)
+            # The element may be re-rendered between the calls.
             with contextlib.suppress(AssertionError):
-                self._call("POST", f"/element/{self.find(selector, text)}/click")
+                self._call("POST", f"/element/{element}/click")
                 return True
+            # The driver does not scroll to an element that the sticky bar covers.
+            with contextlib.suppress(AssertionError):
+                self.run("arguments[0].scrollIntoView({block: 'center'})", {_ELEMENT: element})
             return False
 
         eventually(is_clicked, WAIT_TIMEOUT_S, f"a click on {text!r}")
