@@ -245,7 +245,8 @@ def _name_releases(deploys: Sequence[StackRevision]) -> dict[int, str]:
     messages = {row.number: row.message for row in deploys}
     for row in deploys:
         if row.restores and not row.message:
-            kind = "Rollback" if row.partial is None else "Partial rollback"
+            kind = "Automatic rollback" if row.is_automatic else "Rollback"
+            kind = kind if row.partial is None else "Partial rollback"
             messages[row.number] = f"{kind} to {name_release(row.restores, messages)}"
     return messages
 

@@ -5,6 +5,9 @@ import { button } from "./forms.js";
 import { linkTo } from "./page.js";
 import { abbreviate } from "./values.js";
 
+// The page's header counts the rest.
+export const MAX_ALERTS = 2;
+
 /** Returns a text as a sentence. A name at its start, such as "shop_web" or "web.1:", keeps its case. */
 export const sentence = (text) => `${/^[a-z]+[ ,]/.test(text) ? text[0].toUpperCase() : text[0]}${text.slice(1)}.`;
 
@@ -47,4 +50,10 @@ export function nodeDownAlert({ name }, isLinked = false) {
     [isLinked ? linkTo("node", name) : name, " is down."],
     ["Start the machine or its agent. If it is gone for good, recover its ", el("a", { href: "/volumes" }, "volumes"), ", and run ", el("code", {}, `skep node rm ${name}`), "."],
   );
+}
+
+/** Renders the problems of the first few nodes that are down. */
+export function nodeDownAlerts(live) {
+  const down = [...live.all("node").values()].filter((node) => node.state === "down");
+  return down.slice(0, MAX_ALERTS).map((node) => nodeDownAlert(node, true));
 }

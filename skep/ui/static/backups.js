@@ -58,10 +58,10 @@ function destinationsSection({ destinations }) {
   return section("Destinations", ["Destination", "Location", "Limitations", ""], destinations.map(cells));
 }
 
-function seriesSection(rows) {
+function seriesSection(rows, live) {
   const cells = (row) => [
     volumeLink(row),
-    linkTo("node", row.node),
+    el("span", {}, linkTo("node", row.node), live.named("node", row.node)?.state === "down" ? [" ", status(["bad", "down"])] : null),
     row.next ? el("span", { title: row.schedule }, localTime(row.next)) : "not scheduled",
     row.destination,
     ago(row.latest),
@@ -74,9 +74,9 @@ function seriesSection(rows) {
 export const backups = polledPage(
   "Backups",
   "backups",
-  ({ setup, ...data }) => [
+  ({ setup, ...data }, live) => [
     setup && !setup.is_done ? setupSection(setup) : null,
-    seriesSection(data.series),
+    seriesSection(data.series, live),
     activitySection(data.activity),
     setup?.is_done ? setupSection(setup) : null,
     setup ? destinationsSection(setup) : null,

@@ -28,7 +28,8 @@ export const rowButtons = (offers) => buttons(offers, "small");
 export function button(offer, look = null) {
   if (!offer) return null;
   if (offer.href) return el("a", { href: offer.href, class: ["button", look].join(" ").trim() }, offer.label);
-  const classes = [look, offer.change.startsWith("remove") && "removes"].filter(Boolean).join(" ");
+  const isDestructive = offer.change.startsWith("remove") || offer.params?.choice === "empty";
+  const classes = [look, isDestructive && "removes"].filter(Boolean).join(" ");
   // With the offer in the markup, `refill` replaces a button whose parameters have changed.
   return el("button", { type: "button", class: classes || null, "aria-label": offer.title, data: { params: JSON.stringify(offer.params) }, on: { click: () => openOffer(offer) } }, offer.label);
 }

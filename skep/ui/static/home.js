@@ -1,6 +1,6 @@
 // The overview page: a health summary, nodes with their tasks, services, and the event timeline.
 
-import { alertBox, nodeDownAlert } from "./advice.js";
+import { MAX_ALERTS, alertBox, nodeDownAlerts } from "./advice.js";
 import { draw, sortTasks } from "./cells.js";
 import { byName, pluralize, el, fill, refill, setText, size } from "./dom.js";
 import { sparkline } from "./charts.js";
@@ -16,8 +16,6 @@ import { abbreviate } from "./values.js";
 const STRIP_LIMIT = 60;
 // With more services than this, the table switches to compact rows.
 const COMPACT_THRESHOLD = 15;
-// The headline counts the rest.
-const MAX_ALERTS = 2;
 const SPARKLINE_REFRESH_MS = 30_000;
 
 export function home(main, live) {
@@ -76,11 +74,10 @@ export function home(main, live) {
 
 /** Renders the first few nodes that are down, and the first few stacks that need attention. */
 function renderAlerts(live) {
-  const down = [...live.all("node").values()].filter((node) => node.state === "down");
   const stacks = [...live.all("stack").values()].filter((stack) => stack.look === "bad" || stack.is_rolled_back);
   const stackAlert = ({ name, look }) =>
     alertBox(look, look === "bad" ? `Stack ${name} needs attention.` : `The latest release of ${name} failed, and the previous one is running.`, linkTo("stack", name, "See the cause and how to fix it"));
-  return [down.slice(0, MAX_ALERTS).map((node) => nodeDownAlert(node, true)), stacks.slice(0, MAX_ALERTS).map(stackAlert)];
+  return [nodeDownAlerts(live), stacks.slice(0, MAX_ALERTS).map(stackAlert)];
 }
 
 /** Returns a one-sentence summary of the cluster's health. */
@@ -110,12 +107,11 @@ export function rateHealth(live) {
 
 /** Returns a line with the cluster's node, service and task counts and its leader. */
 export function totals(live) {
-  const workers = [...live.all("node").values()].filter((node) => node.runs_tasks !== false);
   const managers = [...live.all("node").values()].filter((node) => node.manager);
   const unreachable = managers.filter((node) => !node.manager.is_reachable);
   const leader = live.named("cluster", "cluster")?.leader;
   return [
-    pluralize(workers.length, "node"),
+    pluralize(live.all("node").size, "node"),
     pluralize(live.all("service").size, "service"),
     pluralize([...live.all("service").values()].reduce((sum, service) => sum + (service.running ?? 0), 0), "running task"),
     leader ? `${pluralize(managers.length, "manager")} (leader: ${leader})` : "no leader",
@@ -283,7 +279,7 @@ function serviceRow(live, id, focus) {
       showProgress(progress, service.update);
       showPorts(live, ports, service);
       const usage = live.all("service_usage").get(`${id}/usage`);
-      setText(usageText, usage?.memory ? `${(usage.cpu ?? 0).toFixed(1)} CPU, ${size(usage.memory)}` : "");
+      setText(usageText, usage?.memory && service.running ? `${(usage.cpu ?? 0).toFixed(1)} CPU, ${size(usage.memory)}` : "");
       setText(traffic, usage && service.ports?.length ? formatTraffic(usage) : "");
       traffic.classList.toggle("bad", Boolean(usage?.errors));
       // Compact rows have no space for task cells.

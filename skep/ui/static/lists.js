@@ -1,5 +1,6 @@
 // List pages, and the simple detail pages for networks, configs and secrets.
 
+import { nodeDownAlerts } from "./advice.js";
 import { REFRESH_DELAY_MS, query, createLoader } from "./api.js";
 import { buttons } from "./forms.js";
 import { sortTasks } from "./cells.js";
@@ -23,6 +24,7 @@ const LISTS = {
     title: "Nodes",
     kind: "node",
     parts: ["task", "node_usage"],
+    alerts: nodeDownAlerts,
     footer: failoverEstimate,
     heads: ["Node", "State", "Tasks", "Usage", "Address", "Labels"],
     row: (live, node) => [
@@ -71,7 +73,7 @@ const LISTS = {
 
 /** Returns the view for a list of live objects. */
 export function list(what) {
-  const { title, kind, parts = [], items = (live) => [...live.all(kind).values()], heads, extraHeads, row, footer } = LISTS[what];
+  const { title, kind, parts = [], items = (live) => [...live.all(kind).values()], heads, extraHeads, row, alerts, footer } = LISTS[what];
   return (main, live) => {
     const body = el("section");
     const offers = offerBar("offers", { page: what });
@@ -81,7 +83,7 @@ export function list(what) {
     const show = () => {
       timer = 0;
       const rows = items(live).sort((a, b) => byName(a.name, b.name)).map((item) => row(live, item));
-      fill(body, rows.length ? dataTable([...heads, ...(extraHeads?.(live) ?? [])], rows) : el("p", { class: "summary" }, "Nothing to display."));
+      fill(body, alerts?.(live), rows.length ? dataTable([...heads, ...(extraHeads?.(live) ?? [])], rows) : el("p", { class: "summary" }, "Nothing to display."));
     };
     show();
     const update = (changes) => {

@@ -145,7 +145,8 @@ function servicesTab(container, live, name) {
   fill(container, services, jobs, usage.element);
 
   function show(details) {
-    const rows = listMembers(live, "service", name).map((doc) => ({ ...doc, ...details.services.find((item) => item.name === doc.name) }));
+    const members = listMembers(live, "service", name).sort((a, b) => (b.look === "bad") - (a.look === "bad"));
+    const rows = members.map((doc) => ({ ...doc, ...details.services.find((item) => item.name === doc.name) }));
     const addresses = (row) => details.urls.filter(({ service }) => service === row.name).map((url) => el("div", {}, renderUrl(url)));
     const serviceRows = rows.filter((row) => !row.job).map((row) => [linkTo("service", row.name), badge(row), row.count, addresses(row), imageName(row.image), rowButtons(row.offers)]);
     const jobRows = rows.filter((row) => row.job).map((row) => [linkTo("service", row.name), row.job.schedule, row.job.last, nextRun(row.job.next), rowButtons(row.offers)]);

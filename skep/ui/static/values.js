@@ -80,7 +80,7 @@ export const maskedFile = (label) => maskedView((text) => el("pre", { class: "fi
 
 /** Renders a node's CPU, memory and disk usage against its capacity. `usage` is undefined if it is unknown. */
 export function usageMeters(node, usage) {
-  if (!usage) return [];
+  if (!usage || node?.state === "down") return [];
   return [
     meter("CPU", usage.cpu ?? 0, node.cpus, (cores) => String(Math.round(cores * 10) / 10)),
     meter("Memory", usage.memory ?? 0, node.memory_bytes, size),

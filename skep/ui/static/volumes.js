@@ -84,8 +84,9 @@ function recoverySection({ services, volumes: names, notes, choices }) {
     "section",
     {},
     el("div", { class: "heading" }, el("h2", {}, `Recover ${names.join(", ")} for ${services.join(", ")}`)),
-    dataTable(["Choice", ""], choices.map(cells)),
+    // The notes come first, because repairing the node loses no data.
     notes.map(warning),
+    dataTable(["Choice", ""], choices.map(cells)),
   );
 }
 

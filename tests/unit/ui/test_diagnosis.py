@@ -94,7 +94,7 @@ def test_failed_release_has_one_sentence_and_one_set_of_actions(
     assert [label for label in list_labels(data) if label.startswith(("Resume", "Roll"))] == labels
     if action == "rollback":
         names = [row["message"] for row in data["revisions"]]
-        assert names == ["Rollback to #1 (Change 1)", "Change 2", "Change 1"]
+        assert names == ["Automatic rollback to #1 (Change 1)", "Change 2", "Change 1"]
 
 
 @pytest.mark.parametrize(("page", "ref"), [("stack", "shop"), ("service", "shop_db")])
