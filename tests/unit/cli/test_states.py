@@ -78,7 +78,10 @@ def list_status(view: ServiceView) -> str:
 def common_status(view: ServiceView, *tasks: Task) -> str:
     """Return the status, asserting that `service ls`, the web UI and `skep top` agree."""
     status = list_status(view)
-    assert build_service(view, list(tasks), "", 0).words == status
+    model = build_service(view, list(tasks), "", 0)
+    # The web UI has plainer words for two states.
+    names = ("Converging", "Failing") if model.look == "bad" else ("Converged", "Healthy")
+    assert model.words == status.replace(*names)
     assert status in "\n".join(render(State(title="", now_ns=NOW, views=(view,))))
     return status
 
