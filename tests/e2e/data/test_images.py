@@ -278,8 +278,10 @@ def test_single_replica_survives_its_node_and_its_registry(shop: Shop, failure: 
         eventually(lambda: cached_on(shop, "solo") == ("w2", "w3"), WITHIN_S, "a new second copy")
 
         cluster.kill(f"{second}.agent")
-        eventually(lambda: "only one copy of image" in cluster.skep("service", "ls"), WITHIN_S)
-        assert "only one copy of image" in cluster.skep("why", "solo")
+        # Other services' images may have lost a copy already.
+        warning = f"only one copy of image {registry.server}/team/solo"
+        eventually(lambda: warning in cluster.skep("service", "ls"), WITHIN_S)
+        assert warning in cluster.skep("why", "solo")
         cluster.start("w1.agent", f"{second}.agent")
         cluster.skep("node", "update", second, "--availability", "active")
         eventually(lambda: len(cached_on(shop, "solo")) == 2, WITHIN_S, "two copies again")
