@@ -24,10 +24,13 @@ class ViewChecker:
         self._fail = fail
         self._due_at = 0.0
         self._verified: dict[str, int] = {}
-        self._differences: dict[str, str] = {}
+        self._differences: dict[str, tuple[str, object]] = {}
 
     def check(self, store: Store, workers: Iterable[Worker], now: float) -> None:
-        """Report a difference that is seen twice, since an update consists of several frames."""
+        """Report a difference that is seen twice on one stream.
+
+        An update consists of several frames, and a new stream starts without the lost nodes.
+        """
         if now < self._due_at:
             return
         self._due_at = now + CHECK_INTERVAL_S
@@ -43,14 +46,16 @@ class ViewChecker:
         if current:
             feed.reset(store.tables, store.version)
         for worker in current:
+            assert worker.network is not None
+            stream = worker.network.stream
             if not (difference := _compare(worker, feed)):
                 self._verified[worker.name] = store.version
-            elif previous.get(worker.name) == difference:
+            elif previous.get(worker.name) == (difference, stream):
                 self._fail(
                     f"{worker.name} has applied {store.version}, but its {difference} differ"
                 )
             else:
-                self._differences[worker.name] = difference
+                self._differences[worker.name] = difference, stream
 
 
 def _compare(worker: Worker, feed: EndpointFeed) -> str:

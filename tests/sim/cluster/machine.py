@@ -95,6 +95,8 @@ class ObservedNetwork:
         self.applying: int | None = None
         self.snapshot = self.routes = ClusterSnapshot()
         self.lost_nodes: Collection[NodeId] | None = None
+        self.stream = object()
+        """Identifies the current or next endpoint stream."""
         self.router_files: RouterFiles | None = None
         self.resumed = asyncio.Event()
         self.resumed.set()
@@ -118,6 +120,8 @@ class ObservedNetwork:
 
     def set_lost_nodes(self, node_ids: Collection[NodeId] | None) -> None:
         self.lost_nodes = node_ids
+        if node_ids is None:
+            self.stream = object()
         self.network.set_lost_nodes(node_ids)
 
     async def diagnose(self, question: NetworkQuery) -> Diagnosis:
