@@ -20,6 +20,7 @@ from skep.domain.spec.service import (
     Port,
     RestartPolicy,
     ServiceSpec,
+    StackSpec,
     UpdateOrder,
     UpdatePolicy,
 )
@@ -27,6 +28,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Rejected
 from skep.manager.orchestration.allocator.core import slots
 from skep.manager.orchestration.services.stopped import as_started, as_stopped
+from tests.trace.support.group_stacks import deploy, member, vpn
 from tests.trace.support.stage import Stage, spec
 
 DATA = Mount(kind=MountKind.VOLUME, source="data-{{.Task.Slot}}", target="/data")
@@ -210,6 +212,21 @@ def test_abandoned_start_first_replacement_leaves_the_addresses_with_its_predece
     stage.report(running(stage)[0], TaskState.FAILED, "exit 1")
     stage.run()
     assert addresses(stage) == before
+
+
+def test_dependent_starts_next_to_its_predecessor_when_its_owner_is_updated() -> None:
+    """Both have the same revision and node, but the new task does not wait for the old one."""
+    policy = UpdatePolicy(order=UpdateOrder.START_FIRST, monitor_ns=0)
+    numbered = member("shop_app", hostname="app-{{.Task.Slot}}", pid="service:shop_vpn")
+    stage = Stage()
+    stage.register("n1")
+    for version in (1, 2):
+        deploy(stage, StackSpec(name="shop", services=(vpn(version, update=policy), numbered)))
+        stage.run()
+    assert stage.service("shop_vpn").is_updated
+    assert [task.status.state for task in stage.tasks("shop_app") if task.is_wanted] == [
+        TaskState.RUNNING
+    ]
 
 
 def test_reaper_retains_the_task_that_reserves_the_addresses() -> None:

@@ -177,7 +177,8 @@ def _starts_after(task: Task, holder: Task) -> bool:
 
     A slot that is pinned to a lost node is scheduled there as soon as the node is back.
     """
-    may_overlap = holder.revision != task.revision or holder.status.is_unlisted
+    is_same = (holder.revision, holder.owner_task_ids) == (task.revision, task.owner_task_ids)
+    may_overlap = not is_same or holder.status.is_unlisted
     is_start_first = _is_retained(holder) and may_overlap
     return holder.node_id == task.node_id and not is_start_first
 
