@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 
+from skep.client import NotFound
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import ServiceSpec
 from tests.support.local_cluster import LocalCluster, eventually
@@ -48,7 +49,9 @@ def restoring(cluster: LocalCluster) -> Iterator[None]:
         eventually(lambda: _list_stacks(cluster) == stacks, RESTORED_S, "new stacks are removed")
         services = list_specs(cluster).keys() - specs.keys()
         for name in services:
-            sdk.services.remove(name)
+            # The last service of a removed stack may disappear in the meantime.
+            with contextlib.suppress(NotFound):
+                sdk.services.remove(name)
         sdk.wait_removed(tuple(services), timeout_s=RESTORED_S)
         restore_specs(cluster, specs)
         for name in _list_configs(cluster) - configs:
