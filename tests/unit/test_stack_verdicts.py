@@ -206,7 +206,9 @@ def test_front_ends_agree(shell: Shell, cluster: InProcessCluster, situation: Si
     assert row["is_healthy"] == (view.status is StackStatus.CONVERGED)
 
     document = read_web_ui(cluster)
-    assert (document["verdict"], document["look"]) == (view.verdict.value, status_line(view)[0])
+    # In the web UI, "busy" would suggest that a completed rollback is still in progress.
+    look = "warning" if view.status is StackStatus.ROLLED_BACK else status_line(view)[0]
+    assert (document["verdict"], document["look"]) == (view.verdict.value, look)
 
     try:
         with_client(cluster, lambda api: api.stacks.wait("shop", timeout_s=3))
