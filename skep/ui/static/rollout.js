@@ -15,7 +15,8 @@ function serviceRow(live, name, wait) {
   const total = service?.desired ?? 0;
   const done = wait || !service ? 0 : Math.min(total, service.update ? (service.update.done ?? 0) : (service.running ?? 0));
   const isDone = !wait && service && !service.update && ["good", ""].includes(service.look);
-  const progress = service?.mode?.endsWith("job") ? "running" : `${done} of ${total} updated`;
+  const jobState = service?.look === "bad" ? "failed" : "running";
+  const progress = service?.mode?.endsWith("job") ? jobState : `${done} of ${total} updated`;
   const text = wait || (isDone ? "done" : service?.update?.canary || progress);
   return el(
     "li",
