@@ -231,7 +231,7 @@ def test_service_update_that_restarts_a_dependent_is_its_own_release(shell: Shel
     assert list_undo_labels(data) == ["Roll back shop_web"]
 
 
-def test_rollback_is_offered_unless_the_latest_release_is_one(shell: Shell) -> None:
+def test_rollback_is_not_offered_right_after_an_automatic_one(shell: Shell) -> None:
     deploy(shell, 1)
     shell.cluster.agents.script("shop_db", Exit(3), revision=2)
     shell.skep("service update shop_db --env-add A=1 --update-failure-action rollback")
