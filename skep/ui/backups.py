@@ -22,16 +22,11 @@ from skep.explain.text import data_size, join_names, printable, short_id, to_sec
 from skep.ui.backup_setup import describe_setup
 from skep.ui.calls import Params, Read
 from skep.ui.offers import Offer
+from skep.ui.operations import rate_operation
 
 # `skep backup ls` and the Operations page list more.
 MAX_BACKUPS = 200
 MAX_FINISHED = 5
-
-_SEVERITIES = {
-    OperationPhase.COMPLETED: "good",
-    OperationPhase.FAILED: "bad",
-    OperationPhase.CANCELED: "",
-}
 
 
 async def backups(cluster: Cluster, params: Params) -> dict[str, object]:
@@ -183,7 +178,7 @@ def list_activity(
 
 
 def _describe_outcome(operation: Operation, backup: Backup | None) -> dict[str, object]:
-    severity, details = _SEVERITIES.get(operation.phase, "busy"), [describe_status(operation)]
+    severity, details = rate_operation(operation), [describe_status(operation)]
     restore = operation.restore
     if operation.phase is OperationPhase.COMPLETED:
         if backup is not None:
@@ -198,8 +193,6 @@ def _describe_outcome(operation: Operation, backup: Backup | None) -> dict[str, 
                 else f"{part.display_name} starts empty"
                 for part in restore.parts
             )
-        if operation.warning and severity == "good":
-            severity = "warning"
     return {
         "status": (severity, operation.phase.value),
         "details": "; ".join(filter(None, details)),

@@ -43,6 +43,12 @@ async def operations(cluster: Cluster, params: Params) -> dict[str, object]:
     }
 
 
+def rate_operation(operation: Operation) -> str:
+    """Return the severity of an operation's status."""
+    severity = _SEVERITIES.get(operation.phase, "busy")
+    return "warning" if severity == "good" and operation.warning else severity
+
+
 def _build_operation(operation: Operation) -> dict[str, object]:
     text = ": ".join(filter(None, (operation.phase.value, describe_status(operation))))
     params, title = {"ref": display_id(operation)}, f"Cancel the {operation.title}"
@@ -60,7 +66,7 @@ def _build_operation(operation: Operation) -> dict[str, object]:
         "stack": operation.stack,
         "author": format_author(operation.author),
         "started": to_seconds(operation.created_at_ns),
-        "status": (_SEVERITIES.get(operation.phase, "busy"), text),
+        "status": (rate_operation(operation), text),
         "offers": [] if operation.is_finished or operation.kind.is_derived else [offer],
     }
 

@@ -105,6 +105,17 @@ def test_cluster_restore_replaces_the_offer_to_start_empty(shell: Shell) -> None
     assert "follow it with 'skep cluster restore'" in page["warnings"][0]
 
 
+def test_completed_operation_with_a_warning_is_not_shown_as_good(shell: Shell) -> None:
+    use(shell, read_offers(shell)["Restore backup files of shop_data"])
+    wait_for(shell, OperationPhase.COMPLETED)
+    [restore] = shell.cluster.all(Operation)
+    for warning, severity in (("", "good"), ("temporary files may remain", "warning")):
+        shell.cluster.put(restore, warning=warning)
+        [finished] = call(shell, lambda sdk: read_page(sdk, "operations"))["finished"]
+        [activity] = call(shell, lambda sdk: read_page(sdk, "backups"))["activity"]
+        assert finished["status"][0] == activity["status"][0] == severity
+
+
 def test_only_those_who_may_read_a_backup_are_offered_its_restore(shell: Shell) -> None:
     succeed(shell, f"user create anna --role deployer --stack shop --file {shell.directory / 'a'}")
     dump = next(row for row in shell.cluster.all(Backup) if row.id == "dump")
