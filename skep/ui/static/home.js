@@ -76,7 +76,7 @@ export function home(main, live) {
 function renderAlerts(live) {
   const stacks = [...live.all("stack").values()].filter((stack) => stack.look === "bad" || stack.is_rolled_back);
   const stackAlert = ({ name, look }) =>
-    alertBox(look, look === "bad" ? `Stack ${name} needs attention.` : `The latest release of ${name} failed, and the previous one is running.`, linkTo("stack", name, "See the cause and how to fix it"));
+    alertBox(look, look === "bad" ? `Stack ${name} needs attention.` : `The latest release of ${name} failed.`, linkTo("stack", name, "See the cause and how to fix it"));
   return [nodeDownAlerts(live), stacks.slice(0, MAX_ALERTS).map(stackAlert)];
 }
 
