@@ -16,6 +16,11 @@ services:
 jobs:
   report: {command: "true", triggers: {schedule: ["0 3 * * *"]}}
 """
+FAILING_MIGRATION = """
+services:
+  migrate: {command: "false", restart: "no"}
+  web: {command: sleep 1000, depends_on: {migrate: {condition: service_completed_successfully}}}
+"""
 
 
 @pytest.fixture
@@ -50,6 +55,16 @@ def test_stack_and_job_are_operated(stack: Browser, shared: LocalCluster, tmp_pa
     (before,) = eventually(lambda: shared.running("day_db"), 30)
     confirm(stack, "Restart stack day", "stopped services will be started: day_report")
     eventually(lambda: before["id"] not in {task["id"] for task in shared.running("day_db")}, 30)
+
+
+def test_release_shows_its_failed_job(page: Browser, shared: LocalCluster, tmp_path: Path) -> None:
+    (tmp_path / "night.yml").write_text(FAILING_MIGRATION)
+    shared.sdk.stacks.deploy_file(tmp_path / "night.yml")
+    page.click("Stacks")
+    page.click("night")
+    page.sees("Paused", "not deployed", within=".rollout")
+    page.sees("night_migrate", "failed", within=".rollout [data-look=bad]")
+    page.screenshot(tmp_path / "stack.png")
 
 
 def test_dialog_keeps_input_and_applies_only_its_plan(

@@ -17,7 +17,7 @@ function serviceRow(live, name, wait) {
   const isDone = !wait && service && !service.update && ["good", ""].includes(service.look);
   const jobState = service?.look === "bad" ? "failed" : "running";
   const progress = service?.mode?.endsWith("job") ? jobState : `${done} of ${total} updated`;
-  const text = wait || (isDone ? "done" : service?.update?.canary || progress);
+  const text = wait || (!service ? "not deployed" : isDone ? "done" : service.update?.canary || progress);
   return el(
     "li",
     { data: { look: isDone ? "good" : wait ? "" : (service?.look ?? "") } },
