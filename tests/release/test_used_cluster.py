@@ -36,7 +36,7 @@ ORDERS_PER_S, READS_PER_S = 5.0, 10.0
 SETTLED_S, UPGRADED_S = 600.0, 1800.0
 PACKAGE = "/root/next.deb"
 HOSTNAME = "shop.example.org"
-BLOG_PORT, PAGES_PORT, WIKI_PORT = 8080, 8081, 8082
+BLOG_PORT, PAGES_PORT, WIKI_PORT, NEWS_PORT = 8080, 8081, 8082, 8083
 INSTALL = ("apt-get", "install", "--yes", "--no-install-recommends")
 PSQL = ("psql", "--username=postgres", "-Atc")
 
@@ -95,6 +95,11 @@ services:
 """
 # No commit changes the service "feed".
 BLOG = WEBSITE.format(port=BLOG_PORT, replicas=2) + "  feed: {image: 'nginx:1.27'}\n"
+# The stack file and the port of each followed stack. It follows the branch of the same name.
+FOLLOWED = {
+    "blog": (BLOG, BLOG_PORT),
+    "news": (WEBSITE.format(port=NEWS_PORT, replicas=1), NEWS_PORT),
+}
 
 
 @dataclass
@@ -105,7 +110,7 @@ class Site:
     authority: Pebble
     git: GitServer
     directory: Path
-    webhook_secret: str = ""
+    webhook_secrets: dict[str, str] = field(default_factory=dict)
     backed_up: set[str] = field(default_factory=set)
     """The orders in the previous release's backups."""
 
@@ -191,25 +196,29 @@ def list_releases() -> dict[str, str]:
     return {name: inside(name, *command) for name in MANAGERS}
 
 
-def read_source() -> dict[str, Any]:
-    [source] = [row["git"] for row in query("stack", "ls") if row["name"] == "blog"]
+def read_source(stack: str) -> dict[str, Any]:
+    [source] = [row["git"] for row in query("stack", "ls") if row["name"] == stack]
     return dict(source)
 
 
-def push(site: Site, version: str) -> str:
-    """Push a commit to the followed stack's repository, call the webhook, and return the ID."""
-    commit_id = site.git.commit({"compose.yaml": BLOG, "index.html": version})
-    signature = hmac.new(site.webhook_secret.encode(), b"{}", "sha256").hexdigest()
-    url = f"https://{ADDRESSES['m2']}:7417/hooks/git/blog"
+def commit_branch(site: Site, stack: str, version: str) -> str:
+    return site.git.commit({"compose.yaml": FOLLOWED[stack][0], "index.html": version}, stack)
+
+
+def push(site: Site, stack: str, version: str) -> str:
+    """Push a commit to a followed stack's branch, call the webhook, and return the ID."""
+    commit_id = commit_branch(site, stack, version)
+    signature = hmac.new(site.webhook_secrets[stack].encode(), b"{}", "sha256").hexdigest()
+    url = f"https://{ADDRESSES['m2']}:7417/hooks/git/{stack}"
     options = ("-k", "-d{}", f"-HX-Hub-Signature-256: sha256={signature}", "-o/dev/null")
     assert curl(*options, "-w%{http_code}", url) == "202"
     return commit_id
 
 
-def wait_for_blog(commit_id: str, version: str) -> None:
-    eventually(lambda: read_source()["deployed_commit"] == commit_id, SETTLED_S, f"blog {version}")
-    assert download(BLOG_PORT) == {version}
-    log(f"the blog serves {version}")
+def wait_for_deploy(stack: str, commit_id: str, version: str) -> None:
+    eventually(lambda: read_source(stack)["deployed_commit"] == commit_id, SETTLED_S, stack)
+    assert download(FOLLOWED[stack][1]) == {version}
+    log(f"{stack} serves {version}")
 
 
 @pytest.fixture
@@ -238,7 +247,7 @@ def create_cluster(site: Site) -> None:
         inside(name, "skep", "join", token, ADDRESSES["m1"])
     users = {
         "laptop": ("--role=admin",),
-        "anna": ("--role=deployer", "--stack=wiki", "--stack=blog"),
+        "anna": ("--role=deployer", "--stack=wiki", "--stack=blog", "--stack=news"),
         "vera": ("--role=viewer",),
     }
     for user, options in users.items():
@@ -261,7 +270,7 @@ def enable_ingress(site: Site) -> None:
 
 
 def use_cluster(site: Site) -> None:
-    """Deploy two revisions of the shop and the first of the blog, and back up the shop's data."""
+    """Deploy two revisions of the shop and one of each followed stack, and back up the data."""
     enable_ingress(site)
     commit("shop", {"version": "v1", "pages/index.html": "v1"})
     skep("up")
@@ -273,11 +282,12 @@ def use_cluster(site: Site) -> None:
     assert place_orders(site) == download(PAGES_PORT) == {"v2"}
     log("the shop is deployed")
 
-    site.git.commit({"compose.yaml": BLOG, "index.html": "v1"})
-    options = (f"{site.git.url}/shop", "--ca-file", "/root/git.pem", "--yes")
-    output = skep("stack", "follow", "blog", *options, user="anna")
-    [site.webhook_secret] = re.findall(r"webhook secret: (\S+)", output)
-    assert download(BLOG_PORT) == {"v1"}
+    for stack, (_, port) in FOLLOWED.items():
+        commit_branch(site, stack, "v1")
+        options = (f"{site.git.url}/shop", "--branch", stack, "--ca-file", "/root/git.pem", "--yes")
+        output = skep("stack", "follow", stack, *options, user="anna")
+        [site.webhook_secrets[stack]] = re.findall(r"webhook secret: (\S+)", output)
+        assert download(port) == {"v1"}
 
     skep("backup", "policy", "--schedule", "@yearly")
     skep("backup", "run")
@@ -339,24 +349,30 @@ def run_upgrade(site: Site) -> None:
     containers = list_containers()
     kill_command(site)
     assert list_containers() == containers
-    wait_for_blog(push(site, "v2"), "v2")
+    wait_for_deploy("blog", push(site, "blog", "v2"), "v2")
 
     containers = list_containers()
     skep("cluster", "transfer-leader", "m2")
-    push(site, "superseded")
-    eventually(lambda: "to be upgraded" in read_source()["error"], SETTLED_S, "the commit waits")
+    push(site, "blog", "superseded")
+    waiting_id = push(site, "news", "v2")
+    eventually(
+        lambda: all("to be upgraded" in read_source(stack)["error"] for stack in FOLLOWED),
+        SETTLED_S,
+        "the commits wait",
+    )
     kill_installation()
     assert list_containers() == containers
-    assert download(BLOG_PORT) == {"v2"}
+    assert (download(BLOG_PORT), download(NEWS_PORT)) == ({"v2"}, {"v1"})
 
     with ThreadPoolExecutor() as pool:
         output = pool.submit(skep, "upgrade", PACKAGE, "--all")
         inside("m1", "sh", "-c", "until systemctl is-active -q skep-upgrade; do :; done")
-        commit_id = push(site, "v3")
+        commit_id = push(site, "blog", "v3")
         log(output.result())
     assert set(list_releases().values()) == {site.upgrade.new_version}
     assert not any(inside(name, "dpkg", "--audit", check=False) for name in MANAGERS)
-    wait_for_blog(commit_id, "v3")
+    wait_for_deploy("blog", commit_id, "v3")
+    wait_for_deploy("news", waiting_id, "v2")
 
 
 def check_unchanged_deploys(site: Site) -> None:
@@ -397,7 +413,8 @@ def check_upgrade(site: Site) -> None:
     """No request fails, no order is lost, and only the commits replace tasks."""
 
     def list_unchanged() -> list[str]:
-        return [row for name, row in list_containers().items() if "blog_web" not in name]
+        rows = list_containers().items()
+        return [row for name, row in rows if not re.search("blog_web|news_web", name)]
 
     containers = list_unchanged()
     orders, reads = asyncio.run(run_under_load(site, run_upgrade, check_unchanged_deploys))
