@@ -47,7 +47,7 @@ def describe_stack(view: StackView, rollbacks: Container[int]) -> Rollout | None
         target = rollback[0]
         params = {"ref": name, **({"revision": target} if target else {})}
         label = f"Roll back to #{target}" if target else "Roll back"
-        offers.append(Offer(label, "rollback-stack", params, stack=name))
+        offers += without_repeats([Offer(label, "rollback-stack", params, stack=name)], offers)
     return _build(update, rows, offers)
 
 
@@ -63,7 +63,8 @@ def describe_services(
     if update.state.is_on_trial and not update.is_restoring and latest.previous_revision:
         params, revision = {"ref": latest.name}, latest.previous_revision
         label = f"Roll back {latest.name}" if names_service else "Roll back"
-        offers.append(Offer(label, "rollback", params, service=latest.id, revision=revision))
+        rollback = Offer(label, "rollback", params, service=latest.id, revision=revision)
+        offers += without_repeats([rollback], offers)
     return _build(update, {row.name: "" for row, _ in updates}, offers)
 
 
@@ -95,5 +96,5 @@ def _build(
         state=update.state.value,
         started=to_seconds(update.started_at_ns),
         services=services,
-        offers=without_repeats(offers),
+        offers=tuple(offers),
     )
