@@ -115,7 +115,10 @@ def describe_failure(
     if update is None or not update.reason or update.state not in _FAILURES:
         return ""
     partial = update.partial if isinstance(update, StackUpdate) else None
-    others = (view for view in views if partial is None or view.service.name not in partial.failed)
+    unrepaired = {(name, update.revision) for name in (partial.failed if partial else ())}
+    others = (
+        item for item in views if (item.service.name, item.service.revision) not in unrepaired
+    )
     if update.state is UpdateState.ROLLBACK_COMPLETED and any(map(_has_outage, others)):
         return ""
     reason = describe_stack_failure(update) if isinstance(update, StackUpdate) else update.reason

@@ -346,13 +346,13 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
     deploy(running, db(CRASHING), service("web", 2))
     assert specified(running) == {"db": CRASHING, "web": 1}
     assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
-    assert reveal(stack_update(running).message).endswith("; db is down")
+    assert reveal(stack_update(running).message).endswith("; db went down")
     assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
     tables = running.store.tables
     view = evaluate(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
     assert status_line(view)[0] == "bad"
     finding = explain(view, ()).findings[1]
-    assert finding.message.endswith("db is down")
+    assert finding.message.endswith("db went down")
     assert finding.advice.endswith("skep rollback -p shop --to 1")
     # A retry fails the same way, and still points to the revision that worked.
     deploy(running, db(CRASHING), service("web", 2))
@@ -363,7 +363,7 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
 def test_with_nothing_to_restore_the_update_pauses(running: Stage) -> None:
     deploy(running, db(CRASHING), service("web"))
     assert stack_update(running).state is UpdateState.PAUSED
-    assert "db is down" in stack_update(running).message
+    assert "db went down" in stack_update(running).message
     assert (running.stack().revision, running.stack().complete_revision) == (2, 1)
     assert partial(running).rollback_to == 1
     deploy(running, db(3), service("web"))
@@ -388,7 +388,7 @@ def test_the_rollback_waits_for_a_retained_service_and_reports_its_failure(runni
     run(running)
     assert stack_update(running).state is UpdateState.ROLLBACK_COMPLETED
     assert partial(running).failed == ("db",)
-    assert "; db is down: " in stack_update(running).message
+    assert "; db went down: " in stack_update(running).message
 
 
 # Resources that the retained version needs

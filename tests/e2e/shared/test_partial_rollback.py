@@ -58,7 +58,7 @@ def test_a_rollback_does_not_downgrade_data(cluster: LocalCluster, tmp_path: Pat
 
         broken_db = run("deploy", 3, SERVES)
         assert broken_db.returncode == Exit.PAUSED, broken_db.stderr
-        assert "db is down" in broken_db.stderr
+        assert "db went down" in broken_db.stderr
         assert "skep rollback -p ledger  " in broken_db.stderr
 
         assert cluster.sdk.stacks.plan_rollback("ledger", 3).rollback.downgrades == ("ledger_db",)

@@ -187,6 +187,24 @@ def test_failed_release_of_a_database_is_named_while_it_is_down(shell: Shell) ->
     deploy(shell, 2, db_image="store:2")
     shell.cluster.advance(60)
     assert "was rolled back in part: shop_db.1: " in read("stack", "shop")["alert"]["message"]
+    shell.cluster.agents.reset()
+    shell.skep("service update shop_db --env-add REPAIRED=1")
+    shell.cluster.advance(600)
+    shell.cluster.agents.script("shop_db", Exit(7))
+    shell.cluster.advance(90)
+    alert = read("stack", "shop")["alert"]
+    assert "exit (7)" in alert["message"]
+    assert "is down" not in alert["remedy"]
+
+
+def test_each_canary_can_be_aborted(shell: Shell) -> None:
+    for release, flags in ((1, ()), (2, ("-d",))):
+        settings = {"replicas": 3, "update_config": {"x-strategy": "canary"}}
+        services = {name: {"command": f"serve {release}", "deploy": settings} for name in "ab"}
+        shell.skep(f"stack deploy -c {shell.file(json.dumps({'services': services}))} shop", *flags)
+    shell.cluster.advance(30)
+    labels = list_labels(read("stack", "shop")["rollout"])
+    assert labels == ["Promote shop_a", "Abort shop_a", "Promote shop_b", "Abort shop_b"]
 
 
 def test_manual_rollback_in_progress_offers_no_rollback(shell: Shell) -> None:

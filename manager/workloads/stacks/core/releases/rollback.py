@@ -343,7 +343,7 @@ def with_retained_failure(
         for task in filter(is_running, view.tasks_of_service(service.id))
         if service.update is not None
     )
-    state = "failed" if service.spec.mode.is_job else "is down"
+    state = "failed" if service.spec.mode.is_job else "went down"
     if serving:
         state = f"failed, with {serving} task{'s' if serving > 1 else ''} still running"
     message = partial.message + f"; {name} {state}" + (reason and ": " + reason)
