@@ -115,9 +115,11 @@ def describe_failure(
     if update is None or not update.reason or update.state not in _FAILURES:
         return ""
     partial = update.partial if isinstance(update, StackUpdate) else None
-    unrepaired = {(name, update.revision) for name in (partial.failed if partial else ())}
+    failed = partial.failed if partial else ()
     others = (
-        item for item in views if (item.service.name, item.service.revision) not in unrepaired
+        view
+        for view in views
+        if view.service.name not in failed or view.service.task_revision > update.revision
     )
     if update.state is UpdateState.ROLLBACK_COMPLETED and any(map(_has_outage, others)):
         return ""

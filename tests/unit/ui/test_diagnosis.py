@@ -184,9 +184,10 @@ def test_partial_rollback_says_what_has_stayed(shell: Shell) -> None:
 def test_failed_release_of_a_database_is_named_while_it_is_down(shell: Shell) -> None:
     deploy(shell, 1)
     shell.cluster.agents.script("shop_db", Exit(3), revision=2)
-    deploy(shell, 2, db_image="store:2")
-    shell.cluster.advance(60)
-    assert "was rolled back in part: shop_db.1: " in read("stack", "shop")["alert"]["message"]
+    for _ in range(2):
+        deploy(shell, 2, db_image="store:2")
+        shell.cluster.advance(60)
+        assert "was rolled back in part: shop_db.1: " in read("stack", "shop")["alert"]["message"]
     shell.cluster.agents.reset()
     shell.skep("service update shop_db --env-add REPAIRED=1")
     shell.cluster.advance(600)
