@@ -316,7 +316,7 @@ def measure_browser(seconds: float, settle_s: float) -> Iterable[Row]:
         with browser() as window:
             window.resize(1440, 900)
             window.open(address)
-            window.sees("50 nodes", "200 services")
+            window.sees("w50", "200 services")
             time.sleep(settle_s)
             pids = descendants(os.getpid()) - existing
             before = cpu_s(*pids)
