@@ -11,6 +11,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.messages.control import AbortServiceRequest, PromoteServiceRequest, WatchAction
+from skep.domain.messages.oneoffs import OneOffSpec, StartOneOffRequest
 from skep.domain.messages.session import Assignment
 from skep.domain.principal import Principal
 from skep.domain.rows.ledger import CopyCondition
@@ -32,6 +33,7 @@ from skep.manager.api.control.core.canary import abort_service, promote_service
 from skep.manager.api.control.core.lifecycle import stop_stack
 from skep.manager.database.store.core.command import Change
 from skep.manager.database.store.core.tables import Tables
+from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.sim.checkers.cluster import ClusterChecker
 from tests.sim.checkers.data import DataChecker, Process
 from tests.sim.checkers.instances import InstanceChecker
@@ -416,6 +418,30 @@ def test_task_is_created_in_the_command_that_changes_the_update_order() -> None:
     )
     assert new.id != old.id
     checker.started(second, [first])
+
+
+@pytest.mark.parametrize("commands", list(itertools.product(("", "dump"), repeat=2)))
+def test_only_an_explicit_command_may_overlap_with_a_removed_run(commands: tuple[str, str]) -> None:
+    violations: list[str] = []
+    checker = DataChecker(lambda _, text: violations.append(text))
+    stage = start(checker.applied)
+    deploy(stage, db(1))
+    stacks.scale(stage, 0, "db")
+    run(stage)
+
+    def start_run(command: str) -> Process:
+        changes = OneOffSpec(command=tuple(command.split()))
+        request = StartOneOffRequest(request_id="r", ref="db", spec=changes)
+        view = stage.store.commit(lambda tx: start_one_off(tx, request, stage.env.ids.new_id))
+        user = Principal(user="ann")
+        return Process("n1", Assignment(task=view.task, spec=db(1), principal=user), [mounted])
+
+    mounted = Mounted("data", stacks.DATA, Directory("n1", "data"))
+    first = start_run(commands[0])
+    stage.remove(first.task.service_name)
+    run(stage)
+    checker.started(start_run(commands[1]), [first])
+    assert (not violations) == any(commands)
 
 
 def test_service_is_placed_next_to_a_copy_that_was_adopted_for_a_waiting_slot() -> None:

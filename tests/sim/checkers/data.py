@@ -90,6 +90,8 @@ class DataChecker:
         # By original name, when the oldest service that has run as a single replica was created.
         self._single_since: dict[str, int] = {}
         self._runs: set[str] = set()
+        # The runs with an explicit command, which may share storage with any writer.
+        self._explicit_runs: set[ServiceId] = set()
         self._filled: dict[tuple[str, str], tuple[Directory, int]] = {}
 
     # ------------------------------------------------------------------------- operator actions
@@ -145,6 +147,9 @@ class DataChecker:
         history, spec = self._services.setdefault(service.id, _History()), service.spec
         if service.one_off is not None:
             self._runs.add(service.name)
+            origin = tables.get(Service, service.one_off.origin.service_id)
+            if origin and not history.specs and _get_command(origin.spec) != _get_command(spec):
+                self._explicit_runs.add(service.id)
         if service.is_removing:
             history.removed_at = min(history.removed_at, self._now)
         if history.specs and history.specs[-1][1] == spec:
@@ -319,6 +324,8 @@ class DataChecker:
             )
         if self._original_name(new_task.service_name) == self._original_name(old_task.service_name):
             return True
+        if {new_task.service_id, old_task.service_id} & self._explicit_runs:
+            return False
         return self._services[old_task.service_id].removed_at < self._service_created_at(new)
 
     def _list_specs_of(self, task: Task) -> list[ServiceSpec]:
@@ -345,6 +352,10 @@ def _is_unverifiable(process: Process, mounted: Mounted) -> bool:
     """
     checked = (row.path for row in process.assignment.host_paths)
     return mounted.directory.is_mount_point and mounted.mount.source not in checked
+
+
+def _get_command(spec: ServiceSpec) -> tuple[str, ...]:
+    return *spec.task.run.command, *spec.task.run.args
 
 
 def _is_single(spec: ServiceSpec) -> bool:
