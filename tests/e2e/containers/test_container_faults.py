@@ -199,7 +199,9 @@ def test_update_survives_repeated_dockerd_crashes(yard: FaultCluster) -> None:
 def test_tasks_survive_agent_crashes_during_pull_and_start(yard: FaultCluster) -> None:
     image = make_image({"big": os.urandom(2_000_000)})
     with served(Registry(bytes_per_s=1_000_000)) as registry:
-        spec = yard.spec("pulled", registry.put("team/web", "1", image), replicas=REPLICAS)
+        # To resolve a tag, Podman would pull the image before the service is created.
+        pinned = f"{registry.put('team/web', '1', image)}@{image.digest}"
+        spec = yard.spec("pulled", pinned, replicas=REPLICAS)
         service = yard.create(spec, is_awaited=False)
         eventually(lambda: registry.blobs_in_flight, CONVERGED_S, "the pull has started")
         yard.kill_agents()
