@@ -115,6 +115,8 @@ async def stop_some(managers: Managers, rng: Random) -> None:
         managers.send(name, signal.SIGCONT)
 
 
+# A round takes 13 s on a busy machine. `BACK_S` is the limit for the managers' recovery.
+@pytest.mark.timeout(600 + 20 * ROUNDS)
 def test_history_is_linearizable_while_managers_are_killed_and_suspended(tmp_path: Path) -> None:
     seed = time.time_ns()
     rng = Random(seed)
