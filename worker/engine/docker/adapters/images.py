@@ -78,8 +78,8 @@ RESOLVE_DEADLINE_S = 2.0
 FETCH_WAIT_S, FETCH_LINGER_S = 1.0, 10.0
 # Each progress report causes a write to the cluster store.
 REPORT_PERIOD_S = 3.0
-# Podman returns this error instead of 404 for an image that is being removed.
-_BEING_REMOVED_ERROR = "layer not known"
+# Podman returns these errors instead of 404 for an image that is being removed.
+_BEING_REMOVED_ERRORS = ("layer not known", "image not known")
 _HUB_LOGIN = "https://index.docker.io/v1/"
 _BINFMT_DIR = "/proc/sys/fs/binfmt_misc"
 
@@ -205,7 +205,8 @@ class Images:
                 await self._api.read_limited(path, what, DETAILS_LIMIT_BYTES), name
             )
         except ApiError as error:
-            if error.status == NOT_FOUND or _BEING_REMOVED_ERROR in error.message:
+            is_being_removed = any(text in error.message for text in _BEING_REMOVED_ERRORS)
+            if error.status == NOT_FOUND or is_being_removed:
                 return None
             raise Retryable(f'image "{name.familiar}": {error.message}') from error
         except msgspec.DecodeError as error:

@@ -15,6 +15,7 @@ import pytest
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.session import RegistryCredentials
 from skep.domain.spec.container import PullPolicy
+from skep.domain.spec.imagename import parse_image
 from skep.errors import Rejected
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, WallNs
@@ -22,6 +23,7 @@ from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, ContainerOwnership
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
+from skep.worker.engine.docker.core.errors import ApiError
 from skep.worker.engine.docker.core.records import TASK_LABEL
 from skep.worker.engine.protocol import Offer
 from tests.support import podman
@@ -270,6 +272,18 @@ def test_image_claimed_by_task_during_cleanup_is_not_removed(
             await asyncio.gather(harness.cleaner.clean(), pull)
             assert image.id in harness.ids()
             harness.clock.shift_s += DAY_S + 60
+
+    run_with_harness(engine, tmp_path, body)
+
+
+@pytest.mark.parametrize("cause", ["layer not known", "image not known"])
+def test_image_that_podman_is_removing_is_missing(
+    engine: Dockerd, tmp_path: Path, cause: str
+) -> None:
+    async def body(harness: Harness) -> None:
+        error = ApiError(500, f"failed in inspect image web:1: {cause}")
+        with mock.patch.object(DockerApi, "read_limited", side_effect=error):
+            assert await harness.images.find(parse_image("web:1")) is None
 
     run_with_harness(engine, tmp_path, body)
 
