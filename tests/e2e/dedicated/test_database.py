@@ -115,7 +115,7 @@ async def stop_some(managers: Managers, rng: Random) -> None:
         managers.send(name, signal.SIGCONT)
 
 
-# A round takes 13 s on a busy machine. `BACK_S` is the limit for the managers' recovery.
+# The duration grows with the rounds. `BACK_S` limits each recovery of the managers.
 @pytest.mark.timeout(600 + 20 * ROUNDS)
 def test_history_is_linearizable_while_managers_are_killed_and_suspended(tmp_path: Path) -> None:
     seed = time.time_ns()
