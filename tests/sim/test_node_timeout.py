@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 
 import pytest
 
 from skep.client import Cluster
 from skep.client.errors import InvalidArgument
 from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.execution import ExecOutput
 from skep.domain.spec.service import RunSpec, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy
+from skep.worker.engine.adapters.generator_execution import Outputs
 from tests.sim.cluster.cluster import WORKERS, SimCluster, errors_are_problems
+from tests.sim.cluster.machine import Worker
 from tests.sim.environment.world import World, simulate
+from tests.sim.operations.machines import execute
 from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 
-def run(script: Callable[[SimCluster, Cluster], Awaitable[None]]) -> None:
+def run(
+    script: Callable[[SimCluster, Cluster], Awaitable[None]],
+    equip: Callable[[Worker], None] = lambda _: None,
+) -> None:
     async def scenario(world: World) -> None:
         with errors_are_problems(world):
             cluster = SimCluster(world)
+            for worker in cluster.workers:
+                equip(worker)
             await script(cluster, await start_cluster(cluster))
 
     simulate("node timeout", scenario, 0)
@@ -74,6 +84,38 @@ def test_override_applies_to_one_node_and_does_not_revive_a_lost_node() -> None:
         assert await statuses() == ["down", "down"]
 
     run(script)
+
+
+@pytest.mark.parametrize(("silent_s", "starts"), [(45, 1), (75, 2)])
+def test_node_has_a_minute_to_restart_for_an_upgrade(silent_s: int, starts: int) -> None:
+    async def install(_worker: Worker, _package: object, stdin: AsyncIterator[bytes]) -> Outputs:
+        yield ExecOutput()
+        assert [chunk async for chunk in stdin]
+        yield ExecOutput(exit_code=0)
+
+    async def script(cluster: SimCluster, client: Cluster) -> None:
+        home = await start_service(cluster, client)
+        packages = {(await client.nodes.get(home)).description.arch: b"package"}
+        operation = await client.nodes.upgrade("9.0.0", packages, nodes=[home])
+        await asyncio.sleep(5)
+        upgrade = (await client.operations.get(operation.id)).upgrade
+        assert upgrade is not None
+        await client.nodes.upload_package(upgrade, packages)
+        other = next(worker.name for worker in cluster.workers if worker.name != home)
+        cluster.isolate(home)
+        cluster.isolate(other)
+        await asyncio.sleep(10)
+        assert (await client.nodes.get(other)).status == "down"
+        leader = cluster.leader()
+        assert leader is not None
+        cluster.world.nodes[leader.config.node_id].crash()
+        await asyncio.sleep(silent_s)
+        assert cluster.starts == {"web.1": starts}
+
+    def equip(worker: Worker) -> None:
+        worker.install = partial(execute, install, worker)
+
+    run(script, equip)
 
 
 def test_fenced_task_never_runs_twice() -> None:

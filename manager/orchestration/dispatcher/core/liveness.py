@@ -1,7 +1,7 @@
 """Detects lost nodes from missed heartbeats.
 
 The dispatcher compares the result with each node's stored state and writes any difference. The
-grace period is the same regardless of why a node is silent. A new leader cannot know how long a
+grace period is the same regardless of how a node has failed. A new leader cannot know how long a
 node has already been silent, so it gives every node a full grace period. Time during which the
 leader itself was paused does not count against the nodes.
 
@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Cluster, Task
+from skep.domain.rows.operations import Operation, OperationPhase
 from skep.domain.spec.service import TaskSpec
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
@@ -28,6 +29,8 @@ PERIOD_S = 2.0
 # A single lost packet or a short pause must not cause tasks to be rescheduled.
 MISSED_LIMIT = 3
 GRACE_S = PERIOD_S * MISSED_LIMIT
+# The package restarts all daemons at once, which can take a busy machine longer than `GRACE_S`.
+UPGRADE_GRACE_S = 60.0
 # Live workers send a message every period, so a worker that is silent for longer may be lost.
 SUSPICIOUS_S = 1.5 * PERIOD_S
 # How long a live worker may go without a session, excluding time spent waiting for the leader to
@@ -69,7 +72,16 @@ def node_timeout_s(view: View, node_id: NodeId) -> float:
     if node is None or node.state is not NodeState.READY:
         return GRACE_S
     default_ns = next((cluster.node_timeout_ns for cluster in view.all(Cluster)), 0)
-    return max((node.node_timeout_ns or default_ns) / SECOND_NS, GRACE_S)
+    minimum_s = UPGRADE_GRACE_S if _is_installing(view, node_id) else GRACE_S
+    return max((node.node_timeout_ns or default_ns) / SECOND_NS, minimum_s)
+
+
+def _is_installing(view: View, node_id: NodeId) -> bool:
+    return any(
+        row.upgrade and row.upgrade.pending[0].id == node_id
+        for row in view.all(Operation)
+        if row.phase is OperationPhase.INSTALLING
+    )
 
 
 class Liveness:
