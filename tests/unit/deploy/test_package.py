@@ -144,8 +144,12 @@ def test_compilation_does_not_delay_the_restart(tmp_path: Path, is_running: bool
     stubs = f"getent() {{ :; }}; systemctl() {{ [ $1 != is-active ] || {is_running}; }}\n".lower()
     command = ("sh", "-c", stubs + script, "postinst", "configure")
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60.0)
-    assert "compileall" in output
-    assert output.startswith("systemd-run") == is_running
+    *imports, compilation = output.splitlines()
+    assert "compileall" in compilation
+    assert compilation.startswith("systemd-run") == is_running
+    # A slow start of the agent would cost the node its tasks.
+    assert any("skep.worker.main" in line for line in imports) == is_running
+    assert ("-j 0" in compilation) != is_running
 
 
 @pytest.mark.parametrize(
