@@ -99,10 +99,12 @@ class Cleaner:
 
     # -------------------------------------------------------------------- called by `Images`
 
-    async def local_ids(self) -> set[str]:
-        """Return the IDs of all local images. Raises Retryable if they cannot be listed."""
+    async def list_foreign_ids(self) -> set[str]:
+        """Return the IDs of the images that Skep did not pull. Raises Retryable on failure."""
+        # Read first, because a listed image may be removed before the listing returns.
+        pulled_ids = {image.id for image in self._record.images}
         try:
-            return {image.id for image in await self._list_images()}
+            return {image.id for image in await self._list_images()} - pulled_ids
         except ApiError as error:
             raise Retryable(f"failed to list images: {error}") from error
 

@@ -361,7 +361,7 @@ class Images:
         report = partial(self._report, (name, _credentials_name(login)))
         if name.server != BUILTIN_REGISTRY:
             report(PullProgress(_display_name(name)).text)
-        existing_ids = await self._cleaner.local_ids() if self._cleaner else set()
+        foreign_ids = await self._cleaner.list_foreign_ids() if self._cleaner else set()
         try:
             if name.server == BUILTIN_REGISTRY:
                 await self._pull_builtin(name, report)
@@ -378,7 +378,7 @@ class Images:
             raise
         if info is None:
             raise Retryable(f'image "{name.familiar}" was removed right after it was pulled')
-        if self._cleaner and (info.id not in existing_ids or self._cleaner.has_pulled(info.id)):
+        if self._cleaner and (info.id not in foreign_ids or self._cleaner.has_pulled(info.id)):
             is_builtin = name.server == BUILTIN_REGISTRY
             source = BUILTIN_REGISTRY if is_builtin else _credentials_name(login)
             # An image without a record is available to all tasks, so this must not wait.

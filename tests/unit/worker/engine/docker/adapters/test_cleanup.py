@@ -276,6 +276,28 @@ def test_image_claimed_by_task_during_cleanup_is_not_removed(
     run_with_harness(engine, tmp_path, body)
 
 
+def test_image_that_is_removed_during_its_pull_is_recorded_again(
+    engine: Dockerd, tmp_path: Path
+) -> None:
+    async def body(harness: Harness) -> None:
+        image = make_image({"v": b"1"})
+        name = await harness.pull("web", image)
+        pull = harness.images._pull_with_engine
+
+        async def remove_and_pull(*arguments: Any) -> None:
+            harness.clock.shift_s = DAY_S + 60
+            async for _ in harness.cleaner.remove_images(include_needed=True):
+                pass
+            assert image.id not in harness.ids()
+            await pull(*arguments)
+
+        with mock.patch.object(harness.images, "_pull_with_engine", remove_and_pull):
+            await harness.images.ensure(name, "", ALWAYS, None)
+        assert harness.cleaner.has_pulled(image.id)
+
+    run_with_harness(engine, tmp_path, body)
+
+
 @pytest.mark.parametrize("cause", ["layer not known", "image not known"])
 def test_image_that_podman_is_removing_is_missing(
     engine: Dockerd, tmp_path: Path, cause: str
