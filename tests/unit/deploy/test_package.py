@@ -148,7 +148,9 @@ def test_compilation_does_not_delay_the_restart(tmp_path: Path, is_running: bool
     assert "compileall" in compilation
     assert compilation.startswith("systemd-run") == is_running
     # A slow start of the agent would cost the node its tasks.
-    assert any("skep.worker.main" in line for line in imports) == is_running
+    modules = re.findall(r"skep\.[\w.]+", " ".join(imports))
+    assert ("skep.worker.main" in modules) == is_running
+    assert all(map(importlib.util.find_spec, modules))
     assert ("-j 0" in compilation) != is_running
 
 
