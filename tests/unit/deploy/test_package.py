@@ -134,24 +134,16 @@ def test_scripts_are_executable_and_valid(name: str) -> None:
     subprocess.run(("sh", "-n", path), check=True)
 
 
-@pytest.mark.parametrize("is_running", [True, False])
-def test_compilation_does_not_delay_the_restart(tmp_path: Path, is_running: bool) -> None:
-    """Until their restart, the daemons can import modules of another release."""
+def test_manager_restarts_before_the_compilation_and_the_agent_after_it(tmp_path: Path) -> None:
+    """An old manager would import new modules, and a slow agent would cost the node its tasks."""
     script = (PACKAGE / "debian/postinst").read_text()
-    script = re.sub("/opt/skep/bin/python3|systemd-run", r"echo \g<0>", script)
+    script = re.sub("/opt/skep/bin/python3|systemctl", r"echo \g<0>", script)
     script = re.sub(r" /(run|etc|usr/local)/", r" \1/", script)
     (tmp_path / "run/systemd/system").mkdir(parents=True)
-    stubs = f"getent() {{ :; }}; systemctl() {{ [ $1 != is-active ] || {is_running}; }}\n".lower()
-    command = ("sh", "-c", stubs + script, "postinst", "configure")
+    command = ("sh", "-c", "getent() { :; }\n" + script, "postinst", "configure")
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=60.0)
-    *imports, compilation = output.splitlines()
-    assert "compileall" in compilation
-    assert compilation.startswith("systemd-run") == is_running
-    # A slow start of the agent would cost the node its tasks.
-    modules = re.findall(r"skep\.[\w.]+", " ".join(imports))
-    assert ("skep.worker.main" in modules) == is_running
-    assert all(map(importlib.util.find_spec, modules))
-    assert ("-j 0" in compilation) != is_running
+    steps = re.findall(r"daemon-reload|compileall|(?<=try-restart skep-)\w+", output)
+    assert steps == ["daemon-reload", "manager", "compileall", "netproxy", "launcher", "agent"]
 
 
 @pytest.mark.parametrize(

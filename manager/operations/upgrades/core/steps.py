@@ -122,7 +122,7 @@ def _await_upload(step: Step[Upgrade], node: Node) -> None:
 
 def _await_release(step: Step[Upgrade], node: Node) -> None:
     upgrade = step.state
-    # The package restarts the manager last.
+    # The package restarts the agent last.
     has_installed = has_agent_release(node, upgrade.release) and node.id in step.leader.unreachable
     detail = f"waiting for {node.name} to report {upgrade.release}"
     wait = OperationWait(reason=WaitReason.NODE, subject=node.name, detail=detail)

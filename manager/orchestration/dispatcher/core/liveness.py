@@ -29,7 +29,7 @@ PERIOD_S = 2.0
 # A single lost packet or a short pause must not cause tasks to be rescheduled.
 MISSED_LIMIT = 3
 GRACE_S = PERIOD_S * MISSED_LIMIT
-# The package restarts all daemons at once, which can take a busy machine longer than `GRACE_S`.
+# The package restarts the agent, which can take a busy machine longer than `GRACE_S`.
 UPGRADE_GRACE_S = 60.0
 # Live workers send a message every period, so a worker that is silent for longer may be lost.
 SUSPICIOUS_S = 1.5 * PERIOD_S
