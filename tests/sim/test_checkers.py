@@ -27,6 +27,7 @@ from skep.domain.spec.service import (
     NetworkSpec,
     NetworkUse,
     ServiceMode,
+    UpdateOrder,
     UpdatePolicy,
 )
 from skep.manager.api.control.core.canary import abort_service, promote_service
@@ -395,6 +396,22 @@ def test_scale_down_makes_an_update_stop_first_after_a_change_that_replaces_no_t
     stacks.scale(stage, 1, "db")
     run(stage)
     assert stacks.commands(stage, "db") == {"3"}
+
+
+def test_task_moves_in_the_order_that_was_set_after_it_started() -> None:
+    stage = start(UpdateChecker(pytest.fail).applied)
+    web = partial(service, "web", replicas=2)
+    deploy(stage, web(1, update=UpdatePolicy()))
+    deploy(stage, web(1, update=UpdatePolicy(order=UpdateOrder.STOP_FIRST)))
+    old = stage.task("web.2")
+    stage.register("n2")
+    stage.deploy(shop(web(2, update=UpdatePolicy())))
+    stage.set_availability("n1", Availability.DRAIN)
+    stage.settle()
+    stage.report(stage.task("web.2"), TaskState.READY)
+    stage.settle()
+    (stopped,) = (task for task in stage.tasks("web") if task.id == old.id)
+    assert "its successor is ready" in stopped.stop_cause
 
 
 def test_task_is_created_in_the_command_that_changes_the_update_order() -> None:

@@ -652,10 +652,12 @@ class UpdateChecker:
         return must_leave and (hands_over or self._forbids_overlap(service, old))
 
     def _spec_of(self, service: Service, task: Task) -> ServiceSpec:
-        """Return a task's spec. Scaling changes the latest spec without replacing its tasks."""
-        revision = self._revision(service, task.revision)
-        is_current = task.revision == service.task_revision
-        return service.spec if revision is None or is_current else revision.spec
+        """Return a task's latest spec. Changes such as scaling do not replace tasks."""
+        if task.revision == service.task_revision:
+            return service.spec
+        numbers = range(service.revision, task.revision - 1, -1)
+        rows = filter(None, (self._revision(service, number) for number in numbers))
+        return next((row.spec for row in rows if row.task_revision == task.revision), service.spec)
 
     def _has_waited(self, service: Service, node: Node, old: Task, new: Task) -> bool:
         """Return whether a successor on another node, if there can be one, has used up its
