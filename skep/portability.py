@@ -327,6 +327,11 @@ def _read_blocking(fd: int, size_bytes: int) -> bytes:
         if mode & _LINE_INPUT:
             text = "" if text.startswith("\x1a") else text.replace("\r\n", "\n")
         return text.encode()
+    if sys.platform != "win32":
+        import select
+
+        # Another process may have made the descriptor non-blocking.
+        select.select((fd,), (), ())
     return os.read(fd, size_bytes)
 
 

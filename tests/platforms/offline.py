@@ -142,6 +142,8 @@ class Offline(unittest.TestCase):
 
     def test_pipes_are_binary(self) -> None:
         data, (reader, writer) = bytes(range(256)) * 1000, os.pipe()
+        if not IS_WINDOWS:
+            os.set_blocking(reader, False)  # A parent process may leave stdin like this.
 
         async def write() -> None:
             await portability.open_output(writer)(data)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import functools
 import os
 import sys
@@ -12,6 +13,8 @@ from pathlib import Path
 from typing import BinaryIO, Protocol
 
 from skep import portability
+from skep.cli.errors import Failure
+from skep.client.errors import ClientError
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 from skep.domain.messages.logs import LogStream
 
@@ -36,22 +39,26 @@ class RemoteCommand(Protocol):
 
 
 async def relay(command: RemoteCommand, *, is_tty: bool, has_input: bool) -> None:
-    """Relay the standard streams until the command's output ends."""
-    sending = asyncio.ensure_future(_send(command)) if has_input else None
-    open_output = functools.cache(portability.open_output)
+    """Relay the standard streams until the command's output ends.
+
+    Raises:
+        Failure: Reading stdin has failed. The command's input is then not closed, so that it does
+            not take a part for the whole.
+    """
     with contextlib.ExitStack() as terminal:
         if is_tty:
             if has_input:
                 terminal.enter_context(portability.read_keys(raw=True))
             terminal.enter_context(_forward_resizes(command))
+        receiving = asyncio.ensure_future(_receive(command))
+        work = [receiving, asyncio.ensure_future(_send(command))] if has_input else [receiving]
         try:
-            while (received := await command.receive()) is not None:
-                out = sys.stdout if received.stream is LogStream.STDOUT else sys.stderr
-                await open_output(out.fileno())(received.data)
+            done, _ = await asyncio.wait(work, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.gather(*done, receiving)
         finally:
-            if sending is not None:
-                sending.cancel()
-                await asyncio.wait((sending,))
+            for task in work:
+                task.cancel()
+            await asyncio.wait(work)
 
 
 def terminal_size() -> TerminalSize:
@@ -86,10 +93,25 @@ def open_atomic(path: str) -> Iterator[BinaryIO]:
     portability.sync_directory(target.parent)
 
 
+async def _receive(command: RemoteCommand) -> None:
+    open_output = functools.cache(portability.open_output)
+    while (received := await command.receive()) is not None:
+        out = sys.stdout if received.stream is LogStream.STDOUT else sys.stderr
+        await open_output(out.fileno())(received.data)
+
+
 async def _send(command: RemoteCommand) -> None:
-    async for data in read_stdin():
-        await command.send(data)
-    await command.end_input()
+    is_terminal = sys.stdin.isatty()
+    # The output tells whether the command has exited, or the connection was lost.
+    with contextlib.suppress(ClientError):
+        try:
+            async for data in read_stdin():
+                await command.send(data)
+        except OSError as error:
+            # No input is lost if a terminal hangs up, or if nohup has made stdin write-only.
+            if not is_terminal and error.errno != errno.EBADF:
+                raise Failure(f"cannot read stdin: {error.strerror}") from None
+        await command.end_input()
 
 
 @contextlib.contextmanager

@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import os
 import pty
+import socket
 import struct
 import subprocess
 import sys
@@ -25,13 +26,15 @@ def managers(cluster: LocalCluster) -> list[str]:
 
 
 def exec_(
-    cluster: LocalCluster, *words: str, stdin: bytes = b""
+    cluster: LocalCluster, *words: str, stdin: bytes | int = b""
 ) -> subprocess.CompletedProcess[bytes]:
+    """Run `skep exec`. `stdin` is its input, or a file descriptor."""
     return subprocess.run(
         [sys.executable, "-m", "skep.cli.main", "exec", *words],
         env=cluster.environ,
         cwd=ROOT,
-        input=stdin,
+        input=stdin if isinstance(stdin, bytes) else None,
+        stdin=None if isinstance(stdin, bytes) else stdin,
         capture_output=True,
         timeout=30.0,
         check=False,
@@ -50,6 +53,25 @@ def test_exec_forwards_stdin(cluster: LocalCluster) -> None:
     result = exec_(cluster, "-i", "demo_web.1", "cat", stdin=data)
     assert (result.returncode, result.stderr) == (0, b"")
     assert result.stdout == data
+
+
+def test_exec_fails_if_stdin_breaks(cluster: LocalCluster) -> None:
+    source, stdin = socket.socketpair()
+    with stdin:
+        with source:
+            source.send(b"half of the input")
+            stdin.send(b"unread")  # This turns the close into a reset.
+        result = exec_(cluster, "demo_web.1", "sh", "-c", "cat; echo done", stdin=stdin.fileno())
+    assert result.returncode == 1
+    assert b"cannot read stdin: Connection reset by peer" in result.stderr
+    assert b"done" not in result.stdout
+
+
+def test_exec_has_empty_input_under_nohup(cluster: LocalCluster) -> None:
+    with open(os.devnull, "wb") as unreadable:
+        script = "cat; echo done"
+        result = exec_(cluster, "demo_web.1", "sh", "-c", script, stdin=unreadable.fileno())
+    assert (result.returncode, result.stdout, result.stderr) == (0, b"done\n", b"")
 
 
 def test_exec_on_service_uses_first_task(cluster: LocalCluster) -> None:
