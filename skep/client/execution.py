@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import json
@@ -62,6 +63,7 @@ class Execution:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.exit_code: int | None = None
+        self._send_lock = asyncio.Lock()
 
     async def send(self, data: bytes) -> None:
         """Write to the command's stdin.
@@ -117,7 +119,9 @@ class Execution:
 
     async def _send(self, exec_input: ExecInput) -> None:
         try:
-            await self.stream.send(codec.encode(ExecMessage(input=exec_input)))
+            # gRPC allows one write at a time, and a resize can come during any other.
+            async with self._send_lock:
+                await self.stream.send(codec.encode(ExecMessage(input=exec_input)))
         except CallError as error:
             raise from_call(error) from None
         except StreamBroken as error:

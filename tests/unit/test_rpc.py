@@ -20,6 +20,7 @@ import pytest
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
+from skep.client.execution import Execution
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.manager.orchestration.identity.permissions import SERVICES
 from skep.rpc.transport import GrpcTransport
@@ -113,6 +114,19 @@ def test_handler_exception_maps_to_call_error(
                 await channel.call("test.Test/Answer", request_, deadline_s=DEADLINE_S)
             assert (caught.value.code, caught.value.message) == (code, text)
             assert caught.value.details == details
+
+    run(test())
+
+
+def test_execution_can_be_resized_during_a_send() -> None:
+    async def test() -> None:
+        async with serve() as (_, channel):
+            execution = Execution(await channel.open("test.Test/Double", deadline_s=DEADLINE_S))
+            await asyncio.gather(execution.send(bytes(1 << 20)), execution.resize(24, 80))
+            await execution.end_input()
+            for _ in range(3):
+                assert await execution.stream.receive()
+            await execution.close()
 
     run(test())
 
