@@ -740,7 +740,7 @@ class UpdateChecker:
         is_involved = not task.is_terminal or task.updated_at_ns >= started_at_ns
         is_inherited = is_involved and service.spec.update.order is None
         if is_inherited and own.update.order is UpdateOrder.STOP_FIRST:
-            return True  # Only an explicit order overrides the one that the task has started with.
+            return True  # Only an explicit order overrides the one in the task's own spec.
         spec = replace(own, update=service.spec.update)
         is_retaining = task.retains_volumes and bool(task.status.volumes)
         has_storage = is_retaining and spec.update.order is None
