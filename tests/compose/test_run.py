@@ -65,6 +65,12 @@ def test_run_pipes_large_input_and_reaches_its_service(project: Project) -> None
     assert digest in shell(project, "skep run --rm oneoff_db nc db 90 <dump")
 
 
+def test_run_ends_although_it_leaves_input_unread(project: Project) -> None:
+    for command in ("run --rm", "exec"):
+        script = f"yes | skep {command} oneoff_db sh -c 'read line; head -c 3000000 /dev/zero'"
+        assert shell(project, f"{script} | wc -c").split()[-1] == "3000000"
+
+
 def test_run_has_a_terminal(project: Project) -> None:
     inner = 'until [ "$(stty size)" = "31 97" ]; do :; done; tty; read x; echo got $x; exit 4'
     command = f"stty rows 31 cols 97; {shlex.join((*SKEP, 'run', 'oneoff_db', 'sh', '-c', inner))}"

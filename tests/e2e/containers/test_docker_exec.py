@@ -16,7 +16,7 @@ from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected
 from skep.netproxy.kernel.bpf.adapters import cgroup
 from skep.worker.engine.protocol import Execution
-from tests.e2e.dockerbench import NODE, Bench, assignment, docker, eventually, on_bench
+from tests.e2e.dockerbench import DEADLINE_S, NODE, Bench, assignment, docker, eventually, on_bench
 from tests.support.dockerd import Dockerd
 from tests.support.local_cluster import is_alive
 
@@ -64,6 +64,23 @@ def test_exec_forwards_stdin_and_eof(tmp_path: Path, docker: Dockerd) -> None:
         code, stdout, _ = await reading
         assert code == 0
         assert stdout == data
+
+    on_bench(tmp_path, docker, body)
+
+
+def test_exec_ends_although_it_leaves_input_unread(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        await bench.run("t1", *SLEEP)
+        spec = ExecSpec(argv=("sh", "-c", "read line; head -c 250000 /dev/zero"), has_input=True)
+        running = await bench.engine.exec(T1, spec)
+        sending = asyncio.ensure_future(running.send(b"y\n" * (8 << 20)))
+        size = 0
+        async with asyncio.timeout(DEADLINE_S):
+            while (output := await running.receive()).data:
+                size += len(output.data)
+            await sending
+        await running.close()
+        assert (output.exit_code, size) == (0, 250_000)
 
     on_bench(tmp_path, docker, body)
 

@@ -55,6 +55,11 @@ def test_exec_forwards_stdin(cluster: LocalCluster) -> None:
     assert result.stdout == data
 
 
+def test_exec_ends_although_it_leaves_input_unread(cluster: LocalCluster) -> None:
+    result = exec_(cluster, "demo_web.1", "head", "-n", "1", stdin=b"y\n" * (8 << 20))
+    assert (result.returncode, result.stdout, result.stderr) == (0, b"y\n", b"")
+
+
 def test_exec_fails_if_stdin_breaks(cluster: LocalCluster) -> None:
     source, stdin = socket.socketpair()
     with stdin:

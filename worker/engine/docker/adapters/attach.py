@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any
 
 from skep.domain.messages.execution import ExecOutput, TerminalSize
-from skep.domain.messages.logs import LogStream
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.container import TrackedTask
-from skep.worker.engine.docker.adapters.execution import END_OF_INPUT, STDERR, STREAM_ERRORS
+from skep.worker.engine.docker.adapters.streams import AttachedStreams
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
 
@@ -35,9 +33,10 @@ class ContainerAttachment:
         self._env = env
         self._task = task
         self._is_tty = is_tty
-        self._stream: Any = api.get_container(task.record.container_id).attach(
+        stream = api.get_container(task.record.container_id).attach(
             stdin=has_input, stdout=True, stderr=True, detach_keys=DETACH_KEYS
         )
+        self._streams = AttachedStreams(stream, is_tty=is_tty)
         self._has_input = has_input
         self._size: TerminalSize | None = None
         self._resizing: asyncio.Task[None] | None = None
@@ -45,24 +44,17 @@ class ContainerAttachment:
     async def open(self) -> None:
         """Attach to the container. Raises Rejected or Retryable on failure."""
         try:
-            await self._api.call(self._stream.__aenter__())
+            await self._streams.open(self._api)
         except ApiError as error:
             raise translate_error(error, "failed to attach to the container") from error
 
     async def send(self, data: bytes) -> None:
         if self._has_input:
-            with contextlib.suppress(*STREAM_ERRORS, RuntimeError):
-                await self._stream.write_in(data)
+            await self._streams.send(data)
 
     async def end_input(self) -> None:
-        """Close the command's input. With a terminal, this sends Ctrl-D."""
-        if self._is_tty:
-            await self.send(END_OF_INPUT)
-            return
-        connection = self._stream._resp.connection
-        if self._has_input and connection is not None and connection.transport is not None:
-            with contextlib.suppress(OSError, RuntimeError):
-                connection.transport.write_eof()
+        if self._has_input:
+            await self._streams.end_input()
 
     async def resize(self, size: TerminalSize) -> None:
         self._size = size
@@ -88,17 +80,9 @@ class ContainerAttachment:
             await self._env.clock.sleep(RESIZE_RETRY_S)
 
     async def receive(self) -> ExecOutput:
-        try:
-            chunk = await self._stream.read_out()
-        except STREAM_ERRORS as error:
-            return ExecOutput(problem=f"lost connection to the Docker engine: {error}")
-        if chunk is None:
-            return ExecOutput(exit_code=0)
-        stream = LogStream.STDERR if chunk.stream == STDERR else LogStream.STDOUT
-        return ExecOutput(stream=stream, data=chunk.data)
+        return await self._streams.receive() or ExecOutput(exit_code=0)
 
     async def close(self) -> None:
         if self._resizing is not None:
             self._resizing.cancel()
-        with contextlib.suppress(*STREAM_ERRORS, RuntimeError):
-            await self._stream.close()
+        await self._streams.close()

@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any
-
-import aiodocker
-import aiohttp
 
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
-from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.docker.adapters import probe
 from skep.worker.engine.docker.adapters.api import DockerApi
+from skep.worker.engine.docker.adapters.streams import AttachedStreams
 from skep.worker.engine.docker.core.errors import ApiError, translate_error
 from skep.worker.engine.docker.core.paths import ApiPath
-
-STDERR = 2
-STREAM_ERRORS = (aiohttp.ClientError, aiodocker.DockerError, OSError, AssertionError)
-END_OF_INPUT = b"\x04"
 
 
 async def start(api: DockerApi, env: Env, container_id: str, spec: ExecSpec) -> ContainerExecution:
@@ -66,7 +58,7 @@ class ContainerExecution:
         self._container_id = container_id
         self._is_tty = spec.is_tty
         self._handle = api.get_exec(exec_id)
-        self._stream: Any = self._handle.start(detach=False)
+        self._streams = AttachedStreams(self._handle.start(detach=False), is_tty=spec.is_tty)
         self._is_detached = spec.is_detached
         self._has_exited = False
         self._is_closed = False
@@ -77,22 +69,13 @@ class ContainerExecution:
             await self._api.post(ApiPath("exec", self._id, "start"), {"Detach": True})
             self._has_exited = self._is_closed = True
         else:
-            await self._api.call(self._stream.__aenter__())
+            await self._streams.open(self._api)
 
     async def send(self, data: bytes) -> None:
-        if self._is_detached:
-            return
-        with contextlib.suppress(aiohttp.ClientError, OSError, RuntimeError, AssertionError):
-            await self._stream.write_in(data)
+        await self._streams.send(data)
 
     async def end_input(self) -> None:
-        """Close the command's input. With a terminal, this sends Ctrl-D."""
-        if self._is_tty or self._is_detached:
-            await self.send(END_OF_INPUT)
-            return
-        connection = self._stream._resp.connection
-        if connection is not None and connection.transport is not None:
-            connection.transport.write_eof()
+        await self._streams.end_input()
 
     async def resize(self, size: TerminalSize) -> None:
         if self._is_tty and not self._has_exited:
@@ -103,13 +86,8 @@ class ContainerExecution:
     async def receive(self) -> ExecOutput:
         if self._is_detached:
             return ExecOutput(exit_code=0)
-        try:
-            chunk = await self._stream.read_out()
-        except (aiohttp.ClientError, aiodocker.DockerError, OSError) as error:
-            return ExecOutput(problem=f"lost connection to the Docker engine: {error}")
-        if chunk is not None:
-            stream = LogStream.STDERR if chunk.stream == STDERR else LogStream.STDOUT
-            return ExecOutput(stream=stream, data=chunk.data)
+        if (output := await self._streams.receive()) is not None:
+            return output
         try:
             code = await probe.wait_for_exit_code(self._api, self._env, self._id)
         except (ApiError, Retryable) as error:
@@ -134,5 +112,4 @@ class ContainerExecution:
                 with contextlib.suppress(ApiError, Retryable, Rejected):
                     await probe.kill(self._api, self._env, self._id, self._container_id)
         finally:
-            with contextlib.suppress(aiohttp.ClientError, OSError, AssertionError):
-                await self._stream.close()
+            await self._streams.close()

@@ -25,12 +25,13 @@ from skep.worker.engine.adapters.pacing import charge_output
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.core.causes import quote_error
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
-from skep.worker.engine.docker.adapters import execution, probe
+from skep.worker.engine.docker.adapters import probe
 from skep.worker.engine.docker.adapters.api import DockerApi
 from skep.worker.engine.docker.adapters.container import TrackedTask
 from skep.worker.engine.docker.adapters.files import ContainerFiles
 from skep.worker.engine.docker.adapters.hooklog import HookLog
 from skep.worker.engine.docker.adapters.logs import read_tail
+from skep.worker.engine.docker.adapters.streams import STREAM_ERRORS
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, translate_error
 from skep.worker.engine.docker.core.hooklines import BoundedOutput
 from skep.worker.engine.docker.core.paths import ApiPath
@@ -183,7 +184,7 @@ class HookRunner:
         hook_log, bounded = self.get_log(task.record.task_id), BoundedOutput()
         try:
             with hook_log.writing():
-                with contextlib.suppress(*execution.STREAM_ERRORS):
+                with contextlib.suppress(*STREAM_ERRORS):
                     while (chunk := await stream.read_out()) is not None:
                         output.extend(chunk.data)
                         del output[:-OUTPUT_BYTES]
@@ -192,7 +193,7 @@ class HookRunner:
                             await self._env.clock.sleep(pause_s)
                 await hook_log.append(bounded.finish())
         finally:
-            with contextlib.suppress(*execution.STREAM_ERRORS):
+            with contextlib.suppress(*STREAM_ERRORS):
                 await stream.close()
 
     async def _wait_for_exec(
