@@ -50,7 +50,7 @@ _VERSION = ApiPath("version", versioned=False)
 
 
 class DockerApi:
-    """A client for the engine at `url` ("unix:///var/run/docker.sock" or "tcp://host:port").
+    """A client for the engine at `url`: "unix:///path", or "tcp://host:port" without TLS.
 
     Create, use and close it on a single event loop. Methods raise ApiError if the engine rejects a
     request, and Retryable if it does not respond. A request with an invalid name in its path is
