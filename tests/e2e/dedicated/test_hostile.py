@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import os
 import random
 import ssl
 import struct
+import subprocess
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
@@ -27,13 +30,13 @@ from skep.rpc.transport import GrpcTransport
 from tests.support.identities import Identities
 from tests.support.managers import Managers
 from tests.support.settings import IS_LONG
+from tests.support.sources import ROOT
 
 # The number of connections to each kind of port, in total and concurrently.
 COUNT, AT_ONCE = (10_000, 300) if IS_LONG else (300, 60)
 # The timeout for one connection. A handshake may take 5 s, and an idle scrape 10 s.
 PATIENCE_S = 15.0
-# The timeout for a legitimate write, from a client that shares its event loop with the attackers.
-# Without them, a write takes tens of milliseconds.
+# The timeout for a legitimate write, which normally takes tens of milliseconds.
 CALL_LIMIT_S = 30.0
 SETTLED_FILES = 20
 GROWTH_LIMIT_BYTES = 150 << 20
@@ -187,26 +190,29 @@ STRANGERS: tuple[Attack, ...] = (
 INSIDERS: tuple[Attack, ...] = (authenticated_garbage, authenticated_bad_calls)
 
 
-class LegitimateClient:
-    """A client that reads and writes continuously."""
+async def write_continuously(address: str, identity: str) -> None:
+    """Create and remove configs until the process is killed, and print how long each took."""
+    async with client.connect([address], identity=identity) as cluster:
+        for number in itertools.count():
+            started_at = time.monotonic()
+            async with asyncio.timeout(CALL_LIMIT_S):
+                spec = ConfigSpec(name=f"honest-{number}", data=b"x")
+                created = await cluster.configs.create(spec)
+                await cluster.configs.remove(created.config.id)
+            print(time.monotonic() - started_at, flush=True)
+            await asyncio.sleep(0.2)
 
-    def __init__(self, managers: Managers) -> None:
-        self._managers = managers
-        self.calls = 0
-        self.longest_s = 0.0
 
-    async def work(self) -> None:
-        identity = self._managers.admin
-        async with client.connect(self._managers.addresses, identity=identity) as cluster:
-            while True:
-                started_at = time.monotonic()
-                async with asyncio.timeout(CALL_LIMIT_S):
-                    spec = ConfigSpec(name=f"honest-{self.calls}", data=b"x")
-                    created = await cluster.configs.create(spec)
-                    await cluster.configs.remove(created.config.id)
-                self.longest_s = max(self.longest_s, time.monotonic() - started_at)
-                self.calls += 1
-                await asyncio.sleep(0.2)
+@pytest.fixture
+def honest(managers: Managers) -> Iterator[subprocess.Popen[bytes]]:
+    """A legitimate client. In the attackers' process, it would wait for their event loop."""
+    module = "tests.e2e.dedicated.test_hostile"
+    command = (sys.executable, "-m", module, managers.addresses[0], managers.admin)
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 @pytest.fixture
@@ -247,7 +253,11 @@ async def wait_for_connections_closed(pid: int, files: int) -> None:
         await asyncio.sleep(0.2)
 
 
-def test_manager_survives_hostile_connections(managers: Managers, tmp_path: Path) -> None:
+def test_manager_survives_hostile_connections(
+    managers: Managers, honest: subprocess.Popen[bytes], tmp_path: Path
+) -> None:
+    assert honest.stdout is not None
+    assert all(honest.stdout.readline() for _ in range(3))
     other_cluster = Identities(tmp_path / "others", managers.identities.cluster_id)
     admin = managers.identities.credentials(Role.ADMIN, "admin")
     manager = managers.identities.credentials(Role.MANAGER, "m9")
@@ -259,11 +269,6 @@ def test_manager_survives_hostile_connections(managers: Managers, tmp_path: Path
     )
 
     async def test() -> None:
-        honest = LegitimateClient(managers)
-        working = asyncio.ensure_future(honest.work())
-        while honest.calls < 3:
-            assert not working.done(), working.exception()
-            await asyncio.sleep(0.05)
         pid = managers.pid("m1")
         # Warm up first, because resources that are allocated once, such as threads, are not leaks.
         for port in (control, raft, metrics):
@@ -276,11 +281,17 @@ def test_manager_survives_hostile_connections(managers: Managers, tmp_path: Path
         grown = memory_bytes(pid) - memory
         print(
             f"{3 * COUNT} connections: memory {grown / 2**20:+.0f} MiB, {open_files(pid)} files "
-            f"({files} before), {honest.calls} honest changes, the longest {honest.longest_s:.2f} s"
+            f"({files} before)"
         )
         assert grown < GROWTH_LIMIT_BYTES
-        assert not working.done(), working.exception()
-        working.cancel()
         managers.pid("m1")
 
     asyncio.run(test())
+    assert honest.poll() is None, "a legitimate write has failed"
+    honest.kill()
+    durations_s = [float(line) for line in honest.stdout]
+    print(f"{len(durations_s)} honest changes, the longest {max(durations_s):.2f} s")
+
+
+if __name__ == "__main__":
+    asyncio.run(write_continuously(*sys.argv[1:]))
