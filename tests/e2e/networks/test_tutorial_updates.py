@@ -88,8 +88,9 @@ def check_bad_release_rolls_back(course: Course, *files: str) -> None:
     assert progress_extremes(progress) == (3, 6)
     status = inspect_section(course, API, "UpdateStatus")
     assert status["State"] == "rolled back"
-    prefix = r"rollback completed \(update rolled back due to failure or early termination of task "
-    assert re.match(rf"{prefix}{API}\.\d \(\w+\): unhealthy: ", status["Message"])
+    prefix = rf"rollback completed \(rolled back to revision \d+ because {API} failed: "
+    cause = rf"failure or early termination of task {API}\.\d \(\w+\): unhealthy: "
+    assert re.match(prefix + cause, status["Message"])
     assert inspect_section(course, API, "Task")["Image"] == "diamol/ch08-numbers-api:v3"
     eventually(lambda: course.services("numbers") == ALL, MOVED_S, "all tasks are running")
 
