@@ -77,7 +77,8 @@ def test_exec_ends_although_it_leaves_input_unread(tmp_path: Path, docker: Docke
         size = 0
         async with asyncio.timeout(DEADLINE_S):
             while (output := await running.receive()).data:
-                size += len(output.data)
+                # Podman reports the unread input on stderr.
+                size += len(output.data) if output.stream is LogStream.STDOUT else 0
             await sending
         await running.close()
         assert (output.exit_code, size) == (0, 250_000)
