@@ -12,13 +12,13 @@ import http.client
 import json
 import os
 import shutil
-import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from tests.support.local_cluster import eventually
+from tests.support.ports import find_free_port
 
 WAIT_TIMEOUT_S = 30.0
 # Timeout for a single command, generous enough for a heavily loaded machine.
@@ -170,9 +170,7 @@ class Browser:
 @contextlib.contextmanager
 def browser() -> Iterator[Browser]:
     """Run a headless Chromium for the duration of the block."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = find_free_port()
     with subprocess.Popen(["chromedriver", f"--port={port}"], stdout=subprocess.DEVNULL) as driver:
         try:
             instance = eventually(lambda: _try_connect(port), WAIT_TIMEOUT_S, "chromedriver")

@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import json
 import os
-import socket
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -15,12 +14,6 @@ from typing import Any
 from tests.support.local_cluster import get
 
 STOP_S = 20.0
-
-
-def find_free_port() -> int:
-    """Return a loopback port that is currently free."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 @contextlib.contextmanager

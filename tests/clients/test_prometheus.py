@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from tests.clients.daemons import fetch, find_free_port, run_daemon
+from tests.clients.daemons import fetch, run_daemon
 from tests.clients.dockercli import IDLE, PLAIN, Docker
 from tests.clients.programs import install_debian_program
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
+from tests.support.ports import find_free_port
 from tests.support.suite import Unavailable
 
 SETTLED_S = 60.0

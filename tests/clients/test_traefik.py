@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.daemons import fetch, find_free_port, run_daemon
+from tests.clients.daemons import fetch, run_daemon
 from tests.clients.dockercli import PLAIN, Docker
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
+from tests.support.ports import find_free_port
 from tests.support.traefik import install_traefik
 
 SETTLED_S = 60.0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import re
-import socket
 import subprocess
 import urllib.request
 from collections.abc import Iterator, Mapping
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from tests.support.images import MANIFEST, MANIFEST_LIST, Image, digest_of
 from tests.support.local_cluster import eventually
+from tests.support.ports import find_free_ports
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 _STARTED_WITHIN_S = 60.0
@@ -79,8 +79,7 @@ def distribution(
     directory: Path, host: str = "127.0.0.1", *, is_private: bool = False
 ) -> Iterator[Distribution]:
     """Run a registry that keeps its files in a directory. A private one admits ci:secret."""
-    with socket.create_server((host, 0)) as probe:
-        server = f"{host}:{probe.getsockname()[1]}"
+    server = f"{host}:{find_free_ports(1, host)[0]}"
     config, log = directory / "registry.yml", directory / "registry.log"
     files = {"rootdirectory": str(directory / "registry")}
     storage = {"filesystem": files, "delete": {"enabled": True}}

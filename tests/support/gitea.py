@@ -29,7 +29,8 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from skep.runtime.routes import find_source_address
 from tests.support import conda
 from tests.support.local_cluster import eventually
-from tests.support.pebble import find_free_ports, write_identity
+from tests.support.pebble import write_identity
+from tests.support.ports import find_free_ports
 from tests.support.suspended import suspend
 
 ADMIN, PASSWORD = "ada", "correct-horse-battery"
@@ -107,7 +108,7 @@ class Gitea:
     def __init__(self, root: Path, host: str) -> None:
         root.mkdir(parents=True, exist_ok=True)
         self.root, self.host = root, host
-        self.https_port, self.ssh_port = find_free_ports(host, 2)
+        self.https_port, self.ssh_port = find_free_ports(2, host)
         self.url = f"https://{host}:{self.https_port}"
         self.ca_file, key = write_identity(root, host, "gitea")
         self.ca_certificate = self.ca_file.read_text()

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support.local_cluster import eventually
+from tests.support.ports import find_free_ports
 
 PROGRAMS = ("pebble", "pebble-challtestsrv")
 IS_INSTALLED = all(map(shutil.which, PROGRAMS))
@@ -42,14 +43,6 @@ class Pebble:
     """Root certificate, in PEM format, for verifying the certificates that Pebble issues."""
     outage: Callable[[], AbstractContextManager[None]]
     """Stops Pebble for the duration of a block. It then has a new root, and no accounts."""
-
-
-def find_free_ports(host: str, number: int) -> list[int]:
-    sockets = [socket.create_server((host, 0)) for _ in range(number)]
-    ports = [sock.getsockname()[1] for sock in sockets]
-    for sock in sockets:
-        sock.close()
-    return ports
 
 
 def write_identity(directory: Path, host: str, server: str) -> tuple[Path, Path]:
@@ -93,7 +86,7 @@ def pebble(
     With `resolver` (IP:PORT), it looks up names there instead.
     """
     chain, private = write_identity(directory, host, "pebble")
-    api, management, dns, control = find_free_ports(host, 4)
+    api, management, dns, control = find_free_ports(4, host)
     config = {
         "listenAddress": f"{host}:{api}",
         "managementListenAddress": f"{host}:{management}",

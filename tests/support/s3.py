@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-import socket
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import NamedTuple
 
 from tests.support import conda
 from tests.support.local_cluster import eventually
+from tests.support.ports import find_free_ports
 
 BUCKET = "backups"
 START_S = 180.0
@@ -41,7 +41,7 @@ class S3Server:
 
     def __init__(self, root: Path, host: str = "127.0.0.1", prefix: Sequence[str] = ()) -> None:
         self.host = host
-        self.port, *self._internal_ports = _find_free_ports(8)
+        self.port, *self._internal_ports = find_free_ports(8, "0.0.0.0")
         self.endpoint = f"http://{host}:{self.port}"
         self.directory = root / "data" / BUCKET
         """The bucket's contents. With rclone, each object is a file."""
@@ -167,9 +167,3 @@ def _find_rclone() -> str:
 
 def _find_weed() -> str:
     return shutil.which("weed") or str(conda.install("seaweedfs", "4.18", "weed") / "bin/weed")
-
-
-def _find_free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("", 0))) for _ in range(count)]
-        return [listener.getsockname()[1] for listener in sockets]

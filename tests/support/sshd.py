@@ -9,7 +9,6 @@ from __future__ import annotations
 import getpass
 import os
 import shutil
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ import pytest
 
 from tests.support.debs import write_package
 from tests.support.local_cluster import eventually
+from tests.support.ports import find_free_port
 
 USER, PASSWORD = getpass.getuser(), "correct 'horse'"
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin")
@@ -79,8 +79,7 @@ class SshServer:
         if SSHD is None or shutil.which("ssh") is None:
             pytest.skip("requires OpenSSH's client and server")
         self.root, self.key = root, root / "id"
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.port: int = probe.getsockname()[1]
+        self.port = find_free_port()
         self.host_key = write_key(root / "host")
         write_key(self.key)
         (root / "bin").mkdir()

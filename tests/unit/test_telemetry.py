@@ -14,14 +14,8 @@ from skep.domain.identity import Role
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import TlsContexts
 from tests.support.identities import Identities
+from tests.support.ports import find_free_port
 from tests.support.silent_clients import overfill
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def credentials(directory: Path) -> Credentials:
@@ -36,7 +30,7 @@ def test_metrics_are_served_without_dns_lookup(
 
     monkeypatch.setattr(socket, "getfqdn", fail_lookup)
     monkeypatch.setattr(socket, "gethostbyaddr", fail_lookup)
-    port = _free_port()
+    port = find_free_port()
     telemetry.serve(f"127.0.0.1:{port}", credentials(tmp_path))
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as response:
         assert response.headers["Content-Type"].startswith("text/plain")
@@ -59,7 +53,7 @@ def test_non_loopback_metrics_require_node_or_user_certificate(
     tmp_path: Path, role: Role, status: int
 ) -> None:
     identities = Identities(tmp_path)
-    port = _free_port()
+    port = find_free_port()
     telemetry.serve(f"0.0.0.0:{port}", identities.credentials(Role.MANAGER, "m1"))
     context = TlsContexts(identities.credentials(role, "anybody")).client()
     context.check_hostname = False
@@ -75,7 +69,7 @@ def test_non_loopback_metrics_require_node_or_user_certificate(
 
 def test_silent_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(telemetry._Handler, "timeout", None)
-    port = _free_port()
+    port = find_free_port()
     assert telemetry.serve(f"127.0.0.1:{port}", None)
     overfill(port, telemetry.CONNECTIONS_LIMIT)
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as response:

@@ -62,6 +62,7 @@ from tests.support.dockerd import (
 )
 from tests.support.local_cluster import is_alive
 from tests.support.netns import run_in
+from tests.support.ports import find_free_ports
 from tests.support.privileges import Privileges, read_privileges
 
 __all__ = ["docker"]
@@ -932,8 +933,7 @@ def test_container_is_watched_until_it_listens_and_until_it_stops(
     monkeypatch.setattr(port_watcher, "RELOAD_S", 0.01)
 
     async def body(bench: Bench) -> None:
-        with socket.create_server(("", 0)) as free:
-            port = free.getsockname()[1]
+        (port,) = find_free_ports(1, "0.0.0.0")
         wait = "until test -e /{}; do sleep 0.01; done"
         script = (
             f"{wait.format('go')}; httpd -f -p {port} & {wait.format('stop')}; kill $!; sleep 99"

@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import socket
 import urllib.request
 from pathlib import Path
 
@@ -33,6 +32,7 @@ from tests.e2e.dockerbench import assignment, docker
 from tests.support.agent_process import AgentProcess, agent_process, fake_leader, until
 from tests.support.dockerd import Dockerd
 from tests.support.images import make_image
+from tests.support.ports import find_free_port
 from tests.support.registry import Registry, serving
 from tests.unit.worker.fakes import FakeLeader
 
@@ -42,13 +42,6 @@ __all__ = ["docker"]
 T1 = TaskId("t1")
 # The first command is OOM-killed.
 SCRIPT = "{ tail /dev/zero; } 2>/dev/null; echo ready; exec sleep 1000"
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def scrape_metrics(port: int) -> list[str]:
@@ -70,7 +63,7 @@ def message(leader: FakeLeader) -> str:
 def test_private_image_pull_progress_metrics_and_logs(tmp_path: Path, docker: Dockerd) -> None:
     registry = Registry(auth="token", users={"keeper": "honey"})
     image = make_image({"big": os.urandom(4_000_000)}, Cmd=["sh", "-c", SCRIPT])
-    metrics = free_port()
+    metrics = find_free_port()
 
     async def follow(leader: FakeLeader, agent: AgentProcess) -> None:
         await until(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -28,6 +27,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import NoSandbox, Sandbox, real_env
 from tests.support.identities import Identities
+from tests.support.ports import find_free_ports
 
 DEADLINE_S = 60.0
 GET = "skep.v1.Control/GetCluster"
@@ -36,11 +36,7 @@ USERS_SERVICE = "skep.v1.Users"
 
 def free_addresses(count: int) -> list[str]:
     """Return loopback addresses with ports that were free at the time of the call."""
-    probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
-    for probe in probes:
-        probe.close()
-    return addresses
+    return [f"127.0.0.1:{port}" for port in find_free_ports(count)]
 
 
 class Stage:
