@@ -199,7 +199,7 @@ async def write_continuously(address: str, identity: str) -> None:
                 spec = ConfigSpec(name=f"honest-{number}", data=b"x")
                 created = await cluster.configs.create(spec)
                 await cluster.configs.remove(created.config.id)
-            print(time.monotonic() - started_at, flush=True)
+            print(f"{time.monotonic() - started_at:.2f}", flush=True)
             await asyncio.sleep(0.2)
 
 
@@ -208,7 +208,7 @@ def honest(managers: Managers) -> Iterator[subprocess.Popen[bytes]]:
     """A legitimate client. In the attackers' process, it would wait for their event loop."""
     module = "tests.e2e.dedicated.test_hostile"
     command = (sys.executable, "-m", module, managers.addresses[0], managers.admin)
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(command, bufsize=0, cwd=ROOT, stdout=subprocess.PIPE) as process:
         try:
             yield process
         finally:
@@ -287,9 +287,9 @@ def test_manager_survives_hostile_connections(
         managers.pid("m1")
 
     asyncio.run(test())
-    assert honest.poll() is None, "a legitimate write has failed"
-    honest.kill()
-    durations_s = [float(line) for line in honest.stdout]
+    durations_s = [float(line) for line in os.read(honest.stdout.fileno(), 1 << 20).split()]
+    # The client exits at its first failure. The second of these writes starts after the attack.
+    assert all(honest.stdout.readline() for _ in range(2)), "a legitimate write has failed"
     print(f"{len(durations_s)} honest changes, the longest {max(durations_s):.2f} s")
 
 
