@@ -11,7 +11,7 @@ from tests.clients.daemons import fetch, run_daemon
 from tests.clients.dockercli import PLAIN, Docker
 from tests.support.dockerd import BUSYBOX
 from tests.support.local_cluster import eventually
-from tests.support.ports import find_free_port
+from tests.support.ports import find_free_ports
 from tests.support.traefik import install_traefik
 
 SETTLED_S = 60.0
@@ -42,7 +42,7 @@ def traefik(docker: Docker, tmp_path: Path) -> Iterator[Traefik]:
     program, server = install_traefik(), docker.server.viewer or docker.server
     directory = server.environ.get("DOCKER_CERT_PATH")
     files = ("ca", "cert", "key") if directory else ()
-    instance = Traefik(find_free_port(), find_free_port())
+    instance = Traefik(*find_free_ports(2))
     options = (
         f"--providers.swarm.endpoint={server.host}",
         *(f"--providers.swarm.tls.{name}={directory}/{name}.pem" for name in files),
