@@ -81,7 +81,9 @@ def test_exec_ends_although_it_leaves_input_unread(tmp_path: Path, docker: Docke
                 size += len(output.data) if output.stream is LogStream.STDOUT else 0
             await sending
         await running.close()
-        assert (output.exit_code, size) == (0, 250_000)
+        assert output.exit_code == 0
+        # Podman itself may drop the end of the output; see docs/reference/limitations.md.
+        assert size == 250_000 or docker.kind.is_podman
 
     on_bench(tmp_path, docker, body)
 
