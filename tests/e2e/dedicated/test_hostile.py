@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import itertools
 import os
 import random
 import ssl
@@ -19,9 +18,7 @@ from typing import NamedTuple
 
 import pytest
 
-from skep import client
 from skep.domain.identity import Role
-from skep.domain.spec.storage import ConfigSpec
 from skep.errors import CallError, StreamBroken
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import TlsContexts
@@ -36,8 +33,6 @@ from tests.support.sources import ROOT
 COUNT, AT_ONCE = (10_000, 300) if IS_LONG else (300, 60)
 # The timeout for one connection. A handshake may take 5 s, and an idle scrape 10 s.
 PATIENCE_S = 15.0
-# The timeout for a legitimate write, which normally takes tens of milliseconds.
-CALL_LIMIT_S = 30.0
 SETTLED_FILES = 20
 GROWTH_LIMIT_BYTES = 150 << 20
 RNG = random.Random(7)
@@ -190,23 +185,10 @@ STRANGERS: tuple[Attack, ...] = (
 INSIDERS: tuple[Attack, ...] = (authenticated_garbage, authenticated_bad_calls)
 
 
-async def write_continuously(address: str, identity: str) -> None:
-    """Create and remove configs until the process is killed, and print how long each took."""
-    async with client.connect([address], identity=identity) as cluster:
-        for number in itertools.count():
-            started_at = time.monotonic()
-            async with asyncio.timeout(CALL_LIMIT_S):
-                spec = ConfigSpec(name=f"honest-{number}", data=b"x")
-                created = await cluster.configs.create(spec)
-                await cluster.configs.remove(created.config.id)
-            print(f"{time.monotonic() - started_at:.2f}", flush=True)
-            await asyncio.sleep(0.2)
-
-
 @pytest.fixture
 def honest(managers: Managers) -> Iterator[subprocess.Popen[bytes]]:
     """A legitimate client. In the attackers' process, it would wait for their event loop."""
-    module = "tests.e2e.dedicated.test_hostile"
+    module = "tests.support.honest_client"
     command = (sys.executable, "-m", module, managers.addresses[0], managers.admin)
     with subprocess.Popen(command, bufsize=0, cwd=ROOT, stdout=subprocess.PIPE) as process:
         try:
@@ -291,7 +273,3 @@ def test_manager_survives_hostile_connections(
     # The client exits at its first failure. The second of these writes starts after the attack.
     assert all(honest.stdout.readline() for _ in range(2)), "a legitimate write has failed"
     print(f"{len(durations_s)} honest changes, the longest {max(durations_s):.2f} s")
-
-
-if __name__ == "__main__":
-    asyncio.run(write_continuously(*sys.argv[1:]))
