@@ -266,6 +266,9 @@ def test_manager_survives_hostile_connections(
             f"({files} before)"
         )
         assert grown < GROWTH_LIMIT_BYTES
+        # The attacks ignore refused connections, and the honest client only uses the control port.
+        for port in (raft, metrics):
+            await abort_immediately(port)
         managers.pid("m1")
 
     asyncio.run(test())
