@@ -58,7 +58,7 @@ _PATTERNS = {
     r"|unable to open config file.*(not exist|no such file|not found)",
     Failure.DAMAGED: r"ciphertext verification failed|invalid data returned|wrong data returned"
     r"|hash does not match|not found in (repository|index)|no matching id|unknown blob"
-    r"|(<|\b)(data|index|snapshot)/[0-9a-f]+>.*(not exist|too short|range|EOF)"
+    r"|(<|\b)(data|index|snapshot)/[0-9a-f]+>.*(not exist|too[ -]short|range|EOF)"
     r"|(ReadFull|ReadAt|StreamPack).*(EOF|not exist)|decompressing blob|repository contains errors",
 }
 

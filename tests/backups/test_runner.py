@@ -117,10 +117,14 @@ def test_restic_dies_with_its_parent() -> None:
     assert "secret" not in arguments
 
 
-def test_damaged_packs_are_reported(repository: Repository, s3: S3Server, tmp_path: Path) -> None:
+# restic's error depends on whether a pack is truncated within the blob that it reads, or before it.
+@pytest.mark.parametrize("data", [DATA[:1000], DATA], ids=["one-blob", "large"])
+def test_damaged_packs_are_reported(
+    repository: Repository, s3: S3Server, tmp_path: Path, data: bytes
+) -> None:
     restic = Restic(repository, limits=IMPATIENT)
     (tmp_path / "a/b").mkdir(parents=True)
-    (tmp_path / "a/b/file").write_bytes(DATA)
+    (tmp_path / "a/b/file").write_bytes(data)
     snapshot_id = asyncio.run(restic.save_directory(Volume(str(tmp_path))))
     packs = list(s3.directory.glob("*/data/*/*"))
     assert len(packs) >= 2
