@@ -233,7 +233,12 @@ def wait_for_replacement(cluster: LocalCluster, router: Task) -> None:
 def test_requests_survive_leader_and_router_kills_and_certificate_renewal(
     cluster: LocalCluster, authority: pebble.Pebble
 ) -> None:
-    """Clients may retry each request once."""
+    """Clients may retry each request once.
+
+    The router that the CA validates is not killed. That can fail an order, and the certificate
+    would expire before the next attempt, which is a minute later.
+    """
+    validated_node = cluster.sdk.nodes.get(str(cluster.workers()[0]["name"])).id
 
     async def scenario() -> None:
         async with running_service(cluster, with_route(web(UpdateOrder.START_FIRST))) as skep:
@@ -244,8 +249,9 @@ def test_requests_survive_leader_and_router_kills_and_certificate_renewal(
                     leader = await asyncio.to_thread(cluster.leader)
                     await asyncio.to_thread(cluster.kill, leader)
                     routers = await skep.tasks.list(service="ingress")
-                    serving = list(filter(is_serving, routers))
-                    victim = serving[version % len(serving)]
+                    serving = filter(is_serving, routers)
+                    victims = [task for task in serving if task.node_id != validated_node]
+                    victim = victims[version % len(victims)]
                     assert victim.status.pid
                     os.kill(victim.status.pid, signal.SIGKILL)
                     await wait_for_update(skep)
