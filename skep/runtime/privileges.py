@@ -5,6 +5,7 @@ Imports are kept to a minimum, because the helper processes on every node use th
 
 from __future__ import annotations
 
+import array  # noqa: F401 (socket.recv_fds imports it on first use, which can be too late)
 import logging
 import os
 from collections.abc import Iterable

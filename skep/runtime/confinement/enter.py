@@ -16,6 +16,7 @@ import json
 import os
 import signal
 import sys
+import warnings  # noqa: F401 (os.execvpe imports it, when Python's files may be hidden)
 from collections.abc import Sequence
 
 from skep.runtime.confinement import kernel
