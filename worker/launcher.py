@@ -21,6 +21,7 @@ import signal
 import socket
 
 from skep.errors import Rejected
+from skep.runtime import syscalls
 from skep.runtime.processlog import configure_logging
 from skep.runtime.rejections import LINE_LIMIT, create_rejection_log
 from skep.worker.engine.process.adapters import programs
@@ -84,7 +85,7 @@ def serve(connection: socket.socket, reporting: socket.socket) -> None:
         return
     for fd in files:
         os.close(fd)
-    pidfd = os.pidfd_open(pid)
+    pidfd = syscalls.pidfd_open(pid)
     programs.send_started(connection, pid, pidfd)
     poller = select.poll()
     poller.register(pidfd, select.POLLIN)

@@ -217,8 +217,6 @@ def install_python(root: Path, version: str, package_version: str = "") -> None:
         package_version: The version that the package claims to be, if it differs.
     """
     run("cp", "--archive", conda.install("python", version), root / "opt/python")
-    library = root / f"opt/python/lib/python{version}"
-    shutil.copy2(ROOT / "deploy/package/conda_sitecustomize.py", library / "sitecustomize.py")
     (root / f"usr/lib/python{version}").symlink_to(f"/opt/python/lib/python{version}")
     (root / "usr/bin/python3").symlink_to(f"/opt/python/bin/python{version}")
     control = root / "root/python3/DEBIAN/control"

@@ -11,6 +11,7 @@ from urllib.parse import quote, urlsplit
 
 from skep.domain.messages.backups import Repository
 from skep.restic.errors import Failure, ResticError
+from skep.runtime import syscalls
 from skep.runtime.confinement.grant import FILES, SCRATCH, Grant, confine
 
 SYSTEM_PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -162,7 +163,7 @@ class _SharedFiles:
 
     def add(self, text: str) -> str:
         """Return the path from which a confined command can read `text`."""
-        self.fds += (fd := os.memfd_create("restic"),)
+        self.fds += (fd := syscalls.memfd_create("restic"),)
         os.fchmod(fd, 0o600)
         os.write(fd, f"{text.strip()}\n".encode())
         return f"{FILES}/{fd}"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
-import os
+
+from skep.runtime import syscalls
 
 # The PID is unused, or now belongs to a thread of another process. For a thread, newer kernels
-# return ENOENT and older kernels EINVAL.
+# return ENOENT and older kernels EINVAL. An invalid PID from a corrupt record also gives EINVAL.
 _GONE = (errno.ESRCH, errno.ENOENT, errno.EINVAL)
 
 
@@ -16,11 +17,8 @@ def open_process(pid: int) -> int | None:
     The caller must verify that it is still the expected process, and close the pidfd.
     """
     try:
-        return os.pidfd_open(pid)
+        return syscalls.pidfd_open(pid)
     except OSError as error:
         if error.errno not in _GONE:
             raise
-        return None
-    except OverflowError:
-        # The PID came from a corrupt record.
         return None

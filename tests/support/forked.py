@@ -33,6 +33,7 @@ from typing import IO, Any, NoReturn
 from unittest import mock
 
 from skep.discovery.local import procs
+from skep.runtime import syscalls
 
 ROOT = Path(__file__).resolve().parents[2]
 START_DEADLINE_S = 60.0
@@ -99,7 +100,7 @@ class Fork:
         files = (
             [output.fileno()] * 2
             if output
-            else [os.memfd_create("output"), os.memfd_create("errors")]
+            else [syscalls.memfd_create("output"), syscalls.memfd_create("errors")]
         )
         request = [command, dict(environ), str(cwd), bool(detached_to), list(passed)]
         socket.send_fds(self._connection, [json.dumps(request).encode()], [*files, *passed])
@@ -357,7 +358,7 @@ def load() -> None:
 
 def serve(address: str) -> None:
     """Fork for each connection, until the parent process exits."""
-    parent = os.pidfd_open(os.getppid())
+    parent = syscalls.pidfd_open(os.getppid())
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with (
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,
@@ -391,7 +392,7 @@ def _handle_connection(connection: socket.socket, address: str) -> NoReturn:
             connection.close()
             _run_command(command, environ, cwd, dict(zip((1, 2, *passed), files, strict=True)))
         if not is_detached:
-            pidfd = os.pidfd_open(pid)
+            pidfd = syscalls.pidfd_open(pid)
             if pidfd not in select.select([pidfd, connection.fileno()], [], [])[0]:
                 os.kill(pid, signal.SIGKILL)
             code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import os
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,6 +20,7 @@ from skep.domain.messages.logs import LogStream
 from skep.domain.system_users import FETCH_UID
 from skep.domain.tasktext import quote
 from skep.errors import Rejected
+from skep.runtime import syscalls
 from skep.runtime.env import Env
 from skep.runtime.privileges import limit_capabilities
 from skep.worker.core.queues import parse_length
@@ -102,7 +102,7 @@ class QueueReader:
             raise
         finally:
             streams.close_child_fds()
-        return ProcessExecution(self._env, running, streams, os.memfd_create("environment"))
+        return ProcessExecution(self._env, running, streams, syscalls.memfd_create("environment"))
 
 
 @functools.cache

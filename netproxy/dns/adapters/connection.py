@@ -25,6 +25,7 @@ from skep.netproxy.dns.core.protocol import (
     Welcome,
 )
 from skep.netproxy.ipc.adapters.client import ControlClient
+from skep.runtime import syscalls
 from skep.runtime.env import Env
 from skep.runtime.pidfd import open_process
 
@@ -133,7 +134,7 @@ def kill_unreachable(module: str, path: Path) -> None:
             if _has_args(name, args):
                 log.warning("dns=%s pid=%s state=killed why=control socket was deleted", path, name)
                 with contextlib.suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(fd, signal.SIGKILL)
+                    syscalls.pidfd_send_signal(fd, signal.SIGKILL)
         finally:
             os.close(fd)
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from skep.runtime import syscalls
 from skep.runtime.pidfd import open_process
 
 PROC = Path("/proc")
@@ -154,10 +155,10 @@ def send_signal(process: ProcessInfo, number: signal.Signals) -> bool:
     if fd is None:
         return False
     try:
-        signal.pidfd_send_signal(fd, number)
+        syscalls.pidfd_send_signal(fd, number)
         if number is signal.SIGTERM:
             # A stopped process would not handle SIGTERM until it is resumed.
-            signal.pidfd_send_signal(fd, signal.SIGCONT)
+            syscalls.pidfd_send_signal(fd, signal.SIGCONT)
         return True
     except ProcessLookupError:
         return False

@@ -16,6 +16,7 @@ from skep.domain.identity import Caller, Identity
 from skep.errors import Locked, Rejected
 from skep.identity.adapters.credentials import Credentials, TlsMaterial
 from skep.identity.certificates import read_caller
+from skep.runtime import syscalls
 
 HANDSHAKE_DEADLINE_S = 5.0
 # X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not expose.
@@ -128,7 +129,7 @@ def browser_context(material: TlsMaterial) -> ssl.SSLContext:
 def _load(context: ssl.SSLContext, material: TlsMaterial) -> None:
     context.load_verify_locations(cadata=material.roots.decode())
     # The ssl module only loads files. A memfd stays in memory and disappears when it is closed.
-    descriptor = os.memfd_create("skep-identity", os.MFD_CLOEXEC)
+    descriptor = syscalls.memfd_create("skep-identity")
     try:
         os.write(descriptor, material.key + material.chain)
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")

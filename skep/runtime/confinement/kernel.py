@@ -12,6 +12,8 @@ import stat
 import struct
 from collections.abc import Collection, Iterable, Mapping
 
+from skep.runtime import syscalls
+
 CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID = range(5)
 CAP_SETPCAP, CAP_SYS_ADMIN, CAP_MKNOD, CAP_SETFCAP = 8, 21, 27, 31
 
@@ -82,7 +84,7 @@ def attach_mount(fd: int, target: str, flags: int) -> None:
 
 def copy_descriptor(pid: int, fd: int) -> int:
     """Return a new descriptor for a file that another process has open (pidfd_getfd(2))."""
-    process = os.pidfd_open(pid)
+    process = syscalls.pidfd_open(pid)
     try:
         return _check(_libc.syscall(_PIDFD_GETFD, process, fd, 0), "pidfd_getfd")
     finally:

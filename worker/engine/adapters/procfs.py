@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Callable
 from pathlib import Path
 
+from skep.runtime import syscalls
 from skep.runtime.pidfd import open_process
 from skep.worker.engine.core.procstat import Stat, parse_stat
 
@@ -65,7 +65,7 @@ def open_unchanged(process: Stat) -> int | None:
 def send_signal(pidfd: int, number: int) -> bool:
     """Send a signal to a process. Return False if it has exited."""
     try:
-        signal.pidfd_send_signal(pidfd, number)
+        syscalls.pidfd_send_signal(pidfd, number)
     except ProcessLookupError:
         return False
     return True

@@ -37,6 +37,7 @@ from skep.domain.rows.objects import TASK_UIDS
 from skep.errors import Retryable
 from skep.identity import certificates
 from skep.identity.adapters.credentials import replace_file
+from skep.runtime import syscalls
 from skep.runtime.beneath import walk_beneath
 from skep.runtime.confinement import kernel
 from skep.runtime.diskwork import open_fd
@@ -223,7 +224,7 @@ class ConfinedGluster:
             process = self._launch(argv, (stdin, stdout, stderr))
             has_exited = _wait(process.pidfd, deadline_s)
             if not has_exited:
-                signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(process.pidfd, signal.SIGKILL)
             code = process.reap()
             if not has_exited:
                 raise Retryable(f"gluster: no response within {deadline_s:g} s")
@@ -234,10 +235,10 @@ class ConfinedGluster:
         if (pid := self._find(name)) is None:
             return
         with contextlib.suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(pid)
+            pidfd = syscalls.pidfd_open(pid)
             try:
                 for number in (signal.SIGTERM, signal.SIGKILL):
-                    signal.pidfd_send_signal(pidfd, number)
+                    syscalls.pidfd_send_signal(pidfd, number)
                     if _wait(pidfd, STOP_DEADLINE_S):
                         break
             finally:
@@ -378,7 +379,7 @@ def _wait(pidfd: int, deadline_s: float) -> bool:
 @contextlib.contextmanager
 def _memory_file() -> Iterator[int]:
     """Yield an anonymous in-memory file, which avoids ownership and permission issues."""
-    fd = os.memfd_create("gluster")
+    fd = syscalls.memfd_create("gluster")
     try:
         yield fd
     finally:

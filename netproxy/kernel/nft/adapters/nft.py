@@ -9,7 +9,6 @@ getprotobyname), so concurrent calls produce wrong rules or crash.
 from __future__ import annotations
 
 import ctypes
-import os
 import re
 import threading
 from collections.abc import Callable, Iterable
@@ -22,6 +21,7 @@ from skep.netproxy.kernel.nft.core.reader import (
     read_forward_drops,
     read_listing,
 )
+from skep.runtime import syscalls
 
 LIBRARY = "libnftables.so.1"
 # Flags of nft_ctx_output_set_flags.
@@ -135,7 +135,7 @@ class Nft:
 
         libnftables reports line numbers only for files, not for buffers.
         """
-        fd = os.memfd_create("skep.nft", os.MFD_CLOEXEC)
+        fd = syscalls.memfd_create("skep.nft")
         with open(fd, "wb") as file:
             file.write(script.encode())
             file.flush()

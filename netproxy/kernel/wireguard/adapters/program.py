@@ -20,6 +20,7 @@ from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
 from skep.netproxy.kernel.wireguard.core import Change, Device, parse_device, request_of
 from skep.netproxy.linux import netns
+from skep.runtime import syscalls
 from skep.runtime.pidfd import open_process
 from skep.runtime.privileges import limit_capabilities
 
@@ -135,7 +136,7 @@ def _kill(pid: int, name: str) -> None:
         # The PID may have been reused by another process.
         if _serves_device(pid, name):
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(fd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(fd, signal.SIGKILL)
     finally:
         os.close(fd)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import NodeId
+from skep.runtime import syscalls
 from skep.worker.storage.adapters import gluster
 from skep.worker.storage.adapters.confined import (
     CLIENT,
@@ -103,7 +104,7 @@ class Child:
             argv, stdin=streams[0], stdout=streams[1], stderr=streams[2]
         )
         self.pid = self._process.pid
-        self.pidfd = os.pidfd_open(self.pid)
+        self.pidfd = syscalls.pidfd_open(self.pid)
 
     def reap(self) -> int:
         os.close(self.pidfd)

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from skep.runtime.syscalls import PIDFD_SEND_SIGNAL
 from skep.worker.engine.docker.adapters.processes import open_member
 
 # A byte written to this pipe ends the current watchdog, whichever agent has started it.
@@ -21,8 +22,9 @@ PIPE_NAME = "group-watchdog"
 START_DEADLINE_S = 10.0
 # The arguments are pairs of pidfds, and stdin is the pipe. The script forks, so that the agent has
 # no child to reap.
-_SCRIPT = """
-import _signal, os, select, sys
+_SCRIPT = f"""
+import _signal, ctypes, os, select, sys
+syscall = ctypes.CDLL(None).syscall
 if os.fork():
     os._exit(0)
 for name in ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM"):
@@ -32,13 +34,10 @@ while pairs:
     poller = select.poll()
     for fd in (0, *sum(pairs, ())):
         poller.register(fd, select.POLLIN)
-    ready = {fd for fd, _ in poller.poll()}
+    ready = dict(poller.poll()).keys()
     for owner, dependent in pairs:
         if owner in ready:
-            try:
-                _signal.pidfd_send_signal(dependent, _signal.SIGKILL)
-            except OSError:
-                pass
+            syscall({PIDFD_SEND_SIGNAL}, dependent, _signal.SIGKILL, None, 0)
     pairs = [] if 0 in ready else [pair for pair in pairs if ready.isdisjoint(pair)]
 """
 

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from skep.domain.filesystems import KernelMount, parse_mounts
+from skep.runtime import syscalls
 from skep.runtime.pidfd import open_process
 from skep.worker.engine.adapters import kernelfiles, procfs
 from skep.worker.engine.adapters.work import BackgroundWork
@@ -240,7 +241,7 @@ def _read_zombie_status(pid: int, pidfd: int) -> int | None:
         # The field reads as 0 without the permission that this link also requires.
         os.readlink(f"/proc/{pid}/ns/pid")
         # This fails once the process has been reaped, after which its PID may have been reused.
-        signal.pidfd_send_signal(pidfd, 0)
+        syscalls.pidfd_send_signal(pidfd, 0)
         return int(fields[_STAT_EXIT_CODE])
     except (OSError, IndexError):
         return None

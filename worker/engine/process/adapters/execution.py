@@ -12,6 +12,7 @@ from skep.domain.base import pairs
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogStream
 from skep.errors import Rejected
+from skep.runtime import syscalls
 from skep.runtime.env import Clock, Env
 from skep.worker.engine.adapters.work import BackgroundWork
 from skep.worker.engine.process.adapters import files, pids, programs
@@ -42,7 +43,7 @@ async def start(
     if spec.is_detached:
         raise Rejected("a command in a process task ends with its connection; use 'skep run -d'")
     streams = Streams()
-    environment = os.memfd_create("environment")
+    environment = syscalls.memfd_create("environment")
     try:
         await streams.open(spec)
         running = await work.in_thread(_spawn, task, tools, spec, streams.child_fds, environment)

@@ -24,6 +24,7 @@ from typing import NamedTuple
 from skep.api import codec
 from skep.domain.base import Struct, encode
 from skep.errors import Rejected
+from skep.runtime import syscalls
 
 # libc has no wrapper for keyctl. The system call numbers are from the kernel's asm/unistd.h.
 _KEYCTL = {"x86_64": 250, "aarch64": 219}.get(os.uname().machine)
@@ -100,7 +101,7 @@ def start(launcher: str, program: Program, files: Sequence[int]) -> RunningProce
     """
     if not launcher:
         pid = spawn(program, files)
-        return RunningProcess(pid, os.pidfd_open(pid))
+        return RunningProcess(pid, syscalls.pidfd_open(pid))
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.settimeout(_RESPONSE_TIMEOUT_S)

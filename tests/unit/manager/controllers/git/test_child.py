@@ -23,6 +23,7 @@ from skep.manager.controllers.git.adapters import child
 from skep.manager.controllers.git.adapters.child import ChildRepositories, Slots
 from skep.manager.controllers.git.core.reports import Report
 from skep.manager.controllers.git.core.repositories import CommitStack, Head, ReadResult, Remote
+from skep.runtime import syscalls
 from skep.runtime.confinement import kernel
 from tests.support.git_server import git_server
 from tests.support.privileges import read_privileges
@@ -43,6 +44,7 @@ PROBES = """
 import os, socket, sys
 from skep.manager.controllers.git.adapters import reader
 from skep.manager.controllers.git.core.repositories import Head, ReadResult
+from skep.runtime import syscalls
 
 manager = os.getppid()
 probes = dict(
@@ -55,7 +57,7 @@ probes = dict(
     signal=lambda: os.kill(manager, 0),
     listen=lambda: socket.create_server(("127.0.0.1", 0)),
     fork=lambda: os.fork() or os._exit(0),
-    memfd=lambda: os.memfd_create("probe"),
+    memfd=lambda: syscalls.memfd_create("probe"),
 )
 
 def is_allowed(name):
@@ -183,7 +185,7 @@ def test_child_dies_with_the_manager(silent: socket.socket) -> None:
         try:
             connection, _ = silent.accept()
             [pid] = find_readers(manager.pid)
-            pidfd = os.pidfd_open(pid)
+            pidfd = syscalls.pidfd_open(pid)
         finally:
             manager.kill()
     with connection, open(pidfd) as exited:
