@@ -33,8 +33,8 @@ REFERENCES = {
     "reference/grpc-api.md": references.grpc_api,
 }
 # Sphinx's built-in search only finds pages that contain every word of the query.
-SEARCH = "minisearch@7.2.0"
-SEARCH_SHA256 = "cb3b8126a3ea65d6b387787294f0792b0ea4a40b70f8f37688066a5638e0218a"
+SEARCH = "minisearch@7.3.1"
+SEARCH_SHA256 = "aab09e58bcf0e4dc93f0bf7d53b2a10959be083bf8237bc094b754f8256d72c2"
 # The Snowball stemmer, which Sphinx includes for its own search.
 STEMMER = [
     Path(sphinx.__file__).parent / f"search/minified-js/{name}-stemmer.js"
