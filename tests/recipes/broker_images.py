@@ -92,7 +92,7 @@ def build_mongodb() -> dict[str, Image]:
     trees = {"opt/mongosh": install_mongosh()}
     for target, prefix, program in (
         ("usr/local", conda.install("mongodb", "8.3", "mongod"), "mongod"),
-        ("opt/node", conda.install("nodejs", "22", "node"), "node"),
+        ("opt/node", conda.install("nodejs", "26", "node"), "node"),
     ):
         trees[f"{target}/bin/{program}"] = prefix / "bin" / program
         trees |= {f"{target}/lib/{path.name}": path for path in prefix.glob("lib/lib*.so*")}

@@ -97,7 +97,7 @@ def install_libraries(requirements: Sequence[str]) -> Path:
 
 def install_mongosh() -> Path:
     """Return a directory with MongoDB's shell from npm, downloading it on first use."""
-    node = conda.install("nodejs", "22", "node")
+    node = conda.install("nodejs", "26", "node")
     target = node.with_name(MONGOSH)
     if not target.exists():
         with tempfile.TemporaryDirectory(dir=node.parent) as directory:

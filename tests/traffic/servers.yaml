@@ -5,7 +5,7 @@
 # `always_fails` means that the failures behind the router do not depend on a race.
 
 Node.js: &node
-  conda: [nodejs, "22", node]
+  conda: [nodejs, "26", node]
   version: node --version
   command: exec tini -s -- node server.js
   files:

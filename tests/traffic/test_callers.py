@@ -35,7 +35,7 @@ EXIT_AT_ONCE = 'process.on("SIGTERM", () => process.exit(0));'
 
 
 def find_node() -> str:
-    return str(conda.install("nodejs", "22", "node") / "bin/node")
+    return str(conda.install("nodejs", "26", "node") / "bin/node")
 
 
 def closes_idle_h2c_connections() -> bool:

@@ -42,7 +42,7 @@ class Shop:
 
     def __init__(self, site: Site, home: Path, scheme: str, code: str = "", **keys: Any) -> None:
         try:
-            self._node = str(conda.install("nodejs", "22", "node") / "bin/node")
+            self._node = str(conda.install("nodejs", "26", "node") / "bin/node")
         except Unavailable as error:
             pytest.skip(str(error))
         self._site, self._home, self._scheme, self._keys = site, home, scheme, keys
