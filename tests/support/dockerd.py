@@ -413,7 +413,7 @@ def libraries(program: str) -> Iterator[str]:
     for line in output.splitlines():
         for word in line.split():
             if word.startswith("/"):
-                yield word
+                yield os.path.normpath(word)
 
 
 def _add_directories(tar: tarfile.TarFile, *names: str) -> None:

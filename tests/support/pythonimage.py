@@ -21,6 +21,8 @@ PYTHON = "skep-test/python:1"
 _LEFT_OUT = {"site-packages", "dist-packages", "test", "tests", "idlelib", "tkinter", "lib2to3"}
 _LEFT_OUT |= {"ensurepip", "pydoc_data", "turtledemo", "__pycache__", "distutils"}
 _PROGRAMS = ("/usr/bin/test",)
+# The image lacks the symbolic links through which a version manager reaches an installation.
+_LIBRARY = os.path.realpath(sysconfig.get_path("stdlib"))
 
 
 def make_python_image(docker: Dockerd, name: str = PYTHON, *changes: str) -> None:
@@ -35,7 +37,7 @@ def python_files() -> bytes:
     interpreter = os.path.realpath(sys.executable)
     with tarfile.open(fileobj=out, mode="a") as tar:
         paths = {interpreter, *_PROGRAMS}
-        for directory, names, files in os.walk(sysconfig.get_path("stdlib")):
+        for directory, names, files in os.walk(_LIBRARY):
             names[:] = [name for name in names if name not in _LEFT_OUT]
             paths |= {f"{directory}/{name}" for name in files if name.endswith((".py", ".so"))}
         binaries = [path for path in paths if not path.endswith(".py")]
@@ -57,9 +59,9 @@ def _compiled() -> Iterator[tuple[str, str]]:
 
     Otherwise each container would compile its imports, which takes longer than its actual work.
     """
-    library = f"{sysconfig.get_path('stdlib')}/"
-    files = {str(getattr(module, "__file__", None)) for module in tuple(sys.modules.values())}
-    sources = (file for file in files if file.startswith(library) and file.endswith(".py"))
+    modules = tuple(sys.modules.values())
+    files = {os.path.realpath(str(getattr(module, "__file__", None))) for module in modules}
+    sources = (file for file in files if file.startswith(f"{_LIBRARY}/") and file.endswith(".py"))
     with tempfile.TemporaryDirectory() as directory:
         compiled = str(Path(directory, "module.pyc"))
         for file in sorted(sources):

@@ -48,7 +48,7 @@ def test_client_uses_nothing_that_a_platform_is_missing() -> None:
 
 def test_module_loads_nothing_slow() -> None:
     code = (
-        "import __future__, contextlib, errno, sys; before = set(sys.modules); "
+        "import __future__, contextlib, errno, io, sys; before = set(sys.modules); "
         "import skep.portability; print(*sorted(sys.modules.keys() - before))"
     )
     output = subprocess.check_output((sys.executable, "-c", code), cwd=ROOT, text=True)

@@ -21,7 +21,8 @@ def call(base: str, path: str, body: object = None, key: str = "") -> tuple[int,
         with urlopen(Request(base + path, data, headers), timeout=30) as response:
             return response.status, json.load(response)
     except HTTPError as error:
-        return error.code, json.load(error)
+        with error:
+            return error.code, json.load(error)
 
 
 def test_login_link_is_single_use_and_session_works_on_all_managers(cluster: LocalCluster) -> None:

@@ -86,7 +86,7 @@ def test_invalid_message_is_rejected_with_field_path(data: bytes, message: str) 
         b"",
         b"\xc1",
         b"\x91" * 100_000 + b"\xc0",
-        b"\x81\xa3new" + b"\x91" * 100_000 + b"\xc0",
+        b"\x81\xa3new" + b"\x91" * 1_000_000 + b"\xc0",
         b"\x81\xa4more\xdd\xff\xff\xff\xff",
     ],
     ids=["empty", "malformed", "deep", "deep in an unknown field", "an endless list"],

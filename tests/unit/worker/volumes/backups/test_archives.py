@@ -68,7 +68,8 @@ def test_abandoned_upload_is_not_taken_for_a_whole_archive(tmp_path: Path) -> No
 
     async def body() -> None:
         staging = await create_jobs(tmp_path).start(backup_job(BackupAction.STAGE_ARCHIVE))
-        await staging.send(create_archive(tmp_path, "new") + bytes(1 << 16))
+        padding = bytes(io.DEFAULT_BUFFER_SIZE + (1 << 16))  # Pushes the file through to tar.
+        await staging.send(create_archive(tmp_path, "new") + padding)
         await staging.receive()
         await eventually(lambda: any(volume.parent.rglob("new")))
         await staging.close()
