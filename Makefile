@@ -1,8 +1,6 @@
 # Common tasks for developers and for operators of a local cluster.
 
-# Prefer Debian's Python, which Skep's packages also use. It is about 12% faster than the unoptimized builds that are
-# often on the PATH.
-PYTHON ?= $(shell /usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+PYTHON ?= python3
 BIN := .venv/bin
 LINTERS := .venv/linters/bin
 INSTALL := $(PYTHON) -B deploy/environment.py

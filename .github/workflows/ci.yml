@@ -33,6 +33,11 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      # The builds of actions/setup-python require Ubuntu's libraries.
+      - name: Install Python and Node.js
+        run: |
+          micromamba create --yes --prefix /opt/tools --channel conda-forge "python=$(cat .python-version)" nodejs=26
+          echo /opt/tools/bin >>"$GITHUB_PATH"
       - run: .ci/run
 
   # These runners cannot run a Linux cluster, so they only check what needs none.
@@ -41,7 +46,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [macos-15, windows-2025]
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 15
     defaults:
