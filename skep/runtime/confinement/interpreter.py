@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import zoneinfo
 
 import skep
 from skep.runtime.confinement import kernel
@@ -17,7 +18,7 @@ from skep.runtime.confinement.syscalls import allow_interpreter_syscalls
 
 _SYSTEM_FILES = (
     *("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/etc/ld.so.cache", "/dev/urandom"),
-    *("/etc/nsswitch.conf", "/etc/gai.conf", "/etc/host.conf", "/usr/share/zoneinfo"),
+    *("/etc/nsswitch.conf", "/etc/gai.conf", "/etc/host.conf", *zoneinfo.TZPATH),
 )
 
 
