@@ -18,6 +18,7 @@ import os
 import signal
 import ssl
 import subprocess
+import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -153,6 +154,9 @@ class Gitea:
         assert self._process.poll() is None, (self.root / "gitea.log").read_text()
         try:
             urllib.request.urlopen(f"{self.url}/api/healthz", context=self._tls).close()
+        except urllib.error.HTTPError as error:
+            error.close()
+            return False
         except OSError:
             return False
         return True
