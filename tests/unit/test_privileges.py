@@ -35,6 +35,14 @@ def test_root_that_cannot_switch_users_loses_its_capabilities_and_warns() -> Non
     assert f"cannot switch to uid {DNS_UID}" in errors
 
 
+def test_descriptors_are_received_without_access_to_the_standard_library() -> None:
+    script = (
+        f"import socket, sys\n{SCRIPT}sys.path.clear()\n"
+        "ours, theirs = socket.socketpair(); theirs.send(b'.'); socket.recv_fds(ours, 1, 1)"
+    )
+    assert run(sys.executable, "-c", script)[1] == ""
+
+
 @pytest.mark.parametrize("uid", [0, DNS_UID])
 def test_command_gets_exactly_the_listed_capabilities(uid: int) -> None:
     user = (f"--reuid={uid}", f"--regid={uid}", "--clear-groups")
