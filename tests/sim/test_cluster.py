@@ -365,6 +365,8 @@ def test_random_claims_neither_conflict_nor_deadlock(job: Job) -> None:
     _run(job)
 
 
+# The table forks. The other thread belongs to pytest-xdist, which the children never use.
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("job", [("operation", kind.value) for kind in list_kinds()], ids=_name)
 def test_actions_during_an_operation_wait_fail_or_work(job: Job) -> None:
     failures = _run(job)
