@@ -18,7 +18,7 @@ from tests.clients.programs import install_python_packages
 from tests.support.suite import Unavailable
 
 RUN_S = 300.0
-PACKAGES = ("ansible==12.3.0", "docker==7.2.0", "jsondiff==2.2.1", "requests")
+PACKAGES = ("ansible==15.1.0", "docker==7.2.0", "jsondiff==2.2.1", "requests")
 PLAYBOOK = """
 - hosts: localhost
   gather_facts: false
