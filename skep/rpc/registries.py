@@ -14,6 +14,7 @@ import msgspec
 
 from skep.domain.download_limits import TOKEN_LIMIT, check_size
 from skep.rpc.boundedhttp import BoundedHttp, Route
+from skep.runtime.confinement.grant import CA_BUNDLES
 
 HUB_SERVER = "registry-1.docker.io"
 """The host name of the Docker Hub registry."""
@@ -98,7 +99,10 @@ def create_registry_tls_context(server: str) -> ssl.SSLContext:
     This function does blocking file I/O.
     """
     context = ssl.create_default_context()
-    for path in (DOCKER_CERTS_DIR / server).glob("*.crt"):
+    # Unlike Docker, Python 3.13 and later reject a CA without the key usage extension.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # Python's default may be a bundle of its own.
+    for path in (*CA_BUNDLES, *(DOCKER_CERTS_DIR / server).glob("*.crt")):
         try:
             context.load_verify_locations(path)
         except (OSError, ssl.SSLError):

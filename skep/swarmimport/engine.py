@@ -143,6 +143,8 @@ def _load_tls_context() -> ssl.SSLContext | None:
         return None
     directory = Path(os.environ.get("DOCKER_CERT_PATH") or Path.home() / ".docker")
     context = ssl.create_default_context(cafile=directory / "ca.pem")
+    # Unlike Docker, Python 3.13 and later reject a CA without the key usage extension.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
     return context
 

@@ -30,6 +30,7 @@ def _connect(url: SplitResult) -> http.client.HTTPConnection:
     connection.sock = _open_socket(host, connection.port)
     if is_https:
         context = ssl.create_default_context()
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # It rejects many private CAs.
         connection.sock = context.wrap_socket(connection.sock, server_hostname=host)
     return connection
 
