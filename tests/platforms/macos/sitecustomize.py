@@ -39,6 +39,7 @@ def _simulate() -> None:
     for module, pattern in _ATTRIBUTES.items():
         for name in filter(re.compile(pattern).fullmatch, dir(module)):
             delattr(module, name)
+    vars(os)["process_cpu_count"] = os.cpu_count  # As os defines it without sched_getaffinity.
     vars(selectors)["DefaultSelector"] = selectors.PollSelector
     proxies = types.ModuleType("_scproxy")
     vars(proxies).update(_get_proxy_settings=dict, _get_proxies=dict)
