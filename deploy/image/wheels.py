@@ -84,16 +84,32 @@ def _pins() -> dict[str, str]:
     return select_pins((ROOT / "constraints.txt").read_text(), roots)
 
 
+def select_for_target(requirements: str, arch: str, python: str) -> str:
+    """Return the requirements whose markers hold on a Linux target, without the markers.
+
+    pip would evaluate them for the interpreter that runs it, despite `--python-version`.
+    """
+    # A dependency of wheel. This module is also imported before anything is installed.
+    from packaging.markers import Marker
+
+    environment = {"sys_platform": "linux", "platform_machine": MACHINES[arch]}
+    environment |= {"python_version": python, "python_full_version": f"{python}.0"}
+    selected = []
+    for line in requirements.replace("\\\n", "").splitlines():
+        requirement, option, hashes = line.partition("--hash")
+        pin, _, marker = requirement.partition(";")
+        if not marker or Marker(marker).evaluate(environment):
+            selected.append(f"{pin.strip()} {option}{hashes}\n")
+    return "".join(selected)
+
+
 def download(directory: Path, arch: str, python: str) -> None:
     """Download the wheels for an architecture and a Python version into a directory."""
     machine = MACHINES[arch]
     target = [f"--platform={platform}_{machine}" for platform in PLATFORMS]
     target += ["--only-binary=:all:", "--implementation=cp", f"--python-version={python}"]
-    text = "".join(
-        render_requirements
-        for name, render_requirements in _pins().items()
-        if name not in SOURCE_ONLY
-    )
+    pins = "".join(pin for name, pin in _pins().items() if name not in SOURCE_ONLY)
+    text = select_for_target(pins, arch, python)
     pip("download", "--no-deps", "--require-hashes", *target, f"--dest={directory}", text=text)
 
 
@@ -106,9 +122,7 @@ def add_license(target: Path) -> None:
 def build(directory: Path) -> None:
     """Build pure-Python wheels for Skep and the source-only packages."""
     wheel_args = ("wheel", "--no-deps", "--no-build-isolation", f"--wheel-dir={directory}")
-    text = "".join(
-        render_requirements for name, render_requirements in _pins().items() if name in SOURCE_ONLY
-    )
+    text = "".join(pin for name, pin in _pins().items() if name in SOURCE_ONLY)
     pip(*wheel_args, "--require-hashes", text=text)
     with tempfile.TemporaryDirectory() as copy:
         # Keep build files out of the working tree.
