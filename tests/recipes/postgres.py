@@ -72,6 +72,6 @@ RECIPE = Recipe(
     services=("pg", "etcd"),
     build_images=build_images,
     client="postgres",
-    libraries=("psycopg[binary]==3.3.2",),
+    libraries=("psycopg[binary]==3.3.11",),
     files={"password.txt": f"{PASSWORD}\n"},
 )

@@ -13,7 +13,7 @@ RECIPE = Recipe(
     services=("galera",),
     build_images=build_mariadb,
     client="galera",
-    libraries=("pymysql==1.1.2",),
+    libraries=("pymysql==1.2.4",),
     files={".env": f"MARIADB_PASSWORD={PASSWORD}\nMARIADB_ROOT_PASSWORD=root-{PASSWORD}\n"},
 )
 

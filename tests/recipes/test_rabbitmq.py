@@ -21,7 +21,7 @@ RECIPE = Recipe(
     build_images=build_rabbitmq,
     client="rabbitmq",
     find_leader=find_queue_leader,
-    libraries=("pika==1.3.2",),
+    libraries=("pika==1.5.2",),
     files={".env": f"RABBITMQ_PASSWORD={PASSWORD}\nRABBITMQ_COOKIE=a-test-cookie\n"},
 )
 

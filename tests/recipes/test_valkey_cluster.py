@@ -13,7 +13,7 @@ RECIPE = Recipe(
     services=("valkey",),
     build_images=build_valkey,
     client="valkey_cluster",
-    libraries=("valkey==6.1.1",),
+    libraries=("valkey==6.2.0",),
     files={".env": f"VALKEY_PASSWORD={PASSWORD}\n"},
 )
 
