@@ -10,8 +10,10 @@ FOR_RUN := .venv/.installed-run
 FOR_TEST := .venv/.installed-test
 FOR_CHECK := .venv/.installed-check
 FOR_LINT := .venv/.installed-linters
+# A second environment, with the Python on which the packages run.
+SYSTEM := .venv/system
 
-.PHONY: help setup privileges up down test bench check format api samples site site-tools search package release lock clean
+.PHONY: help setup system-python privileges up down test bench check format api samples site site-tools search package release lock clean
 .DEFAULT_GOAL := help
 
 help:  ## show this list
@@ -42,6 +44,12 @@ $(FOR_LINT): deploy/linters.txt | $(FOR_RUN)
 	@micromamba create --quiet --yes --prefix "$(CURDIR)/.venv/linters" --override-channels --channel conda-forge --file $<
 	@touch $@
 
+system-python: $(SYSTEM)/.installed
+
+$(SYSTEM)/.installed: constraints.txt pyproject.toml | $(FOR_RUN)
+	@for group in run test; do VENV_DIRECTORY=$(SYSTEM) /usr/bin/python3 -B deploy/environment.py $$group || exit; done
+	@touch $@
+
 # As root, Skep isolates tasks in namespaces, and does not run them without.
 privileges:
 	@[ "$$(id -u)" != 0 ] || unshare --mount --propagation unchanged true || { \
@@ -56,8 +64,8 @@ down: $(FOR_RUN)  ## stop the local cluster and remove its data
 test: $(if $(SUITE)$(ARGS),,privileges) $(FOR_TEST)  ## run the fast tests, or SUITE="name ..."; ARGS="..." is passed to pytest; RECORD=1 records the results
 	@$(BIN)/python -m tests.run $(if $(filter-out 0,$(RECORD)),--record) $(SUITE) -- $(ARGS)
 
-bench: $(FOR_TEST)  ## run the benchmarks on an idle machine and update their tables in docs/; ARGS="store net" selects some
-	@$(BIN)/python -m bench $(ARGS)
+bench: system-python  ## run the benchmarks on an idle machine and update their tables in docs/; ARGS="store net" selects some
+	@$(SYSTEM)/bin/python -m bench $(ARGS)
 
 # Shell scripts are found by their shebang, because most have no extension.
 check: $(FOR_CHECK) $(FOR_LINT)  ## check formatting, types and import layers, and lint Python, JavaScript, shell and workflows

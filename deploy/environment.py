@@ -2,7 +2,8 @@
 
     python3 deploy/environment.py run|test|check|site
 
-`run` creates the environment, and must come first. Requires only the standard library.
+`run` creates the environment, and must come first. $VENV_DIRECTORY selects another directory.
+Requires only the standard library.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from pathlib import Path
 
 from image.wheels import ROOT, select_pins
 
-VENV = ROOT / ".venv"
+VENV = ROOT / os.environ.get("VENV_DIRECTORY", ".venv")
 PYTHON = VENV / "bin/python"
 # With --quiet given twice, pip prints only errors.
 PIP = (PYTHON, "-m", "pip", "-qq", "--disable-pip-version-check", "install", "--no-compile")
@@ -72,7 +73,7 @@ def download_debian_pip(directory: Path) -> Path:
 
 def create() -> None:
     """Create an environment with only pip. Unpacking it takes seconds less than ensurepip."""
-    print("creating .venv", flush=True)
+    print(f"creating {os.path.relpath(VENV)}", flush=True)
     venv.create(VENV, clear=True, symlinks=True)
     [site] = VENV.glob("lib/*/site-packages")
     with (
@@ -96,7 +97,7 @@ def install(*args: str | Path, requirements: str = "") -> None:
         subprocess.run((*uv, *args), input=stdin, capture_output=True, check=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
         if subprocess.run((*PIP, *args), input=stdin, check=False).returncode:
-            raise SystemExit("failed to install packages into .venv") from None
+            raise SystemExit(f"failed to install packages into {VENV}") from None
 
 
 def install_pinned(names: list[str], constraints: str = "constraints.txt") -> None:

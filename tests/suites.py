@@ -183,7 +183,9 @@ SUITES: Mapping[str, Suite] = {
     "release": Suite(
         "the release artifacts, and the upgrade from the previous release",
         ("release",),
-        command=_UNCAPTURED,
+        # Some tests run the source of an earlier release, which requires the system's Python.
+        command=(f"{ROOT}/.venv/system/bin/python", *_UNCAPTURED[1:]),
+        targets=("system-python",),
         tools=(*_NSPAWN, *_STRIP),
         needs_commit=True,
     ),
