@@ -13,7 +13,6 @@ The tarball has the same contents, plus Debian 12's Python and the libraries it 
 from __future__ import annotations
 
 import argparse
-import gzip
 import os
 import shutil
 import subprocess
@@ -228,10 +227,9 @@ def fill(tree: Path, directory: Path, arch: str) -> None:
     write(share / "bash-completion/completions/skep", SCRIPTS["bash"])
     write(share / "zsh/vendor-completions/_skep", SCRIPTS["zsh"])
     write(share / "fish/vendor_completions.d/skep.fish", SCRIPTS["fish"])
-    # Omit the timestamp to keep the build reproducible.
-    page = share / "man/man1/skep.1.gz"
-    page.parent.mkdir(parents=True)
-    page.write_bytes(gzip.compress(render_man_page().encode(), mtime=0))
+    write(page := share / "man/man1/skep.1", render_man_page())
+    # The output of Python's gzip module depends on its version.
+    subprocess.run(("gzip", "--best", "--no-name", page), check=True)
     (tree / "etc/skep").mkdir(parents=True)
 
 

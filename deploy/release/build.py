@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import email.utils
-import gzip
 import hashlib
 import os
 import re
@@ -139,7 +138,8 @@ def index(directory: Path, epoch: int) -> None:
     packages = directory / "Packages"
     packages.write_text("\n".join(entries))
     compressed = directory / "Packages.gz"
-    compressed.write_bytes(gzip.compress(packages.read_bytes(), mtime=0))
+    # The output of Python's gzip module depends on its version.
+    subprocess.run(("gzip", "--best", "--no-name", "--keep", "--force", packages), check=True)
     sums = "".join(f" {digest(p)} {p.stat().st_size} {p.name}\n" for p in (packages, compressed))
     (directory / "Release").write_text(
         f"Origin: Skep\nLabel: Skep\nArchitectures: {' '.join(sorted(archs))}\n"
