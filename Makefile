@@ -1,7 +1,7 @@
 # Common tasks for developers and for operators of a local cluster.
 
 # Some tests run Python as another user, who may be unable to follow a version manager's links in root's home directory.
-PYTHON ?= $(shell python3 -c 'import os, sys; print(os.path.realpath(sys.executable))' || echo python3)
+PYTHON ?= $(shell python3 -c 'import os, shlex, sys; print(shlex.quote(os.path.realpath(sys.executable)))' || echo python3)
 BIN := .venv/bin
 LINTERS := .venv/linters/bin
 INSTALL := $(PYTHON) -B deploy/environment.py
