@@ -100,12 +100,17 @@ def test_deploy_files_contain_no_urls(path: Path) -> None:
 
 
 @pytest.mark.parametrize(("python", "expected"), [("3.11", "b==1"), ("3.15", "b==2")])
-def test_pins_are_selected_for_the_target_python(python: str, expected: str) -> None:
+def test_wheels_are_selected_for_the_target_python(
+    python: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     requirements = (
         "a==1 \\\n    --hash=sha256:00\n"
         "b==1 ; python_full_version < '3.15' \\\n    --hash=sha256:00\n"
         "b==2 ; python_full_version >= '3.15' \\\n    --hash=sha256:00\n"
         "c==1 ; sys_platform == 'win32' \\\n    --hash=sha256:00\n"
     )
-    selected = load("wheels").select_for_target(requirements, "arm64", python)
-    assert selected == f"a==1 --hash=sha256:00\n{expected} --hash=sha256:00\n"
+    wheels, requested = load("wheels"), []
+    monkeypatch.setattr(wheels, "_pins", lambda: {"all": requirements})
+    monkeypatch.setattr(wheels, "pip", lambda *_, text: requested.append(text))
+    wheels.download(tmp_path, "arm64", python)
+    assert requested == [f"a==1 --hash=sha256:00\n{expected} --hash=sha256:00\n"]
