@@ -102,7 +102,7 @@ def create_registry_tls_context(server: str) -> ssl.SSLContext:
     # Unlike Docker, Python 3.13 and later reject a CA without the key usage extension.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     # Python's default may be a bundle of its own.
-    for path in (*CA_BUNDLES, *(DOCKER_CERTS_DIR / server).glob("*.crt")):
+    for path in (*map(Path, CA_BUNDLES), *(DOCKER_CERTS_DIR / server).glob("*.crt")):
         try:
             context.load_verify_locations(path)
         except (OSError, ssl.SSLError):
