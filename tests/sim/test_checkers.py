@@ -355,6 +355,23 @@ def test_update_completes_between_the_reports_of_a_dependent_and_its_crashed_own
     assert status_of(stage, "app").state is UpdateState.COMPLETED
 
 
+def test_slot_awaits_its_crashed_owner_after_abandoning_a_successor() -> None:
+    checker = UpdateChecker(pytest.fail)
+    stage = start(checker.applied)
+    deploy(stage, vpn(replicas=2), app(replicas=2))
+    stage.deploy(shop(vpn(replicas=2), app(2, replicas=2)))
+    stage.settle()
+    while len({task.slot for task in stage.tasks("app") if task.revision == 2}) < 2:
+        stage.work(stacks.workers(stage))
+        stage.advance(1)
+    (old,) = (task for task in live(stage, "app") if task.revision == 1)
+    set_status(stage, old, state=TaskState.SHUTDOWN, reason=TaskReason.OWNER_STOPPED)
+    stage.advance(5)
+    tasks = [task for task in stage.tasks("app") if task.slot == old.slot]
+    assert [task.is_wanted for task in tasks] == [True, False]
+    assert checker._awaits_owner(stage.service("app"), tasks)
+
+
 def test_rollback_recreates_a_pruned_service_with_the_count_that_a_user_has_set() -> None:
     checker = StackRollbackChecker(pytest.fail)
     stage = start(checker.applied)

@@ -507,7 +507,7 @@ class UpdateChecker:
     def _awaits_owner(self, service: Service, tasks: Sequence[Task]) -> bool:
         """Return whether a slot waits for its owner to serve, or to be replaced by an update."""
         is_empty, last = not any(task.is_wanted for task in tasks), tasks[-1]
-        if last.is_wanted and last.status.reason is TaskReason.OWNER_STOPPED:
+        if any(task.is_wanted and task.status.reason is TaskReason.OWNER_STOPPED for task in tasks):
             return True  # The owner's exit is reported after that of its dependents.
         is_down = is_empty or not last.status.is_up or last.lost_at_ns is not None
         if is_down and not all(map(self._serves, last.owner_task_ids)):
