@@ -327,7 +327,9 @@ class Operator:
         if status is not None and status.state in IN_PROGRESS:
             # The update fails in every slot, but continues.
             continues = status.policy.failure_action is FailureAction.CONTINUE
-            if is_doomed(spec) and continues and self._rng.random() < 0.2:
+            # Slots whose failure the policy tolerates can exhaust a disruption budget for good.
+            is_blocked = bool(status.failed_slots and view.service.budget_wait)
+            if is_doomed(spec) and (continues or is_blocked) and self._rng.random() < 0.2:
                 await self._update(caller, with_release(spec, "good"))
         elif is_doomed(spec):
             await self._replace_bad_release(caller, view)
