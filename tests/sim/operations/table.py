@@ -445,11 +445,14 @@ def _fork(cells: list[Cell], key: Callable[[Cell], Hashable]) -> list[Cell]:
     for cell in cells:
         groups.setdefault(key(cell), []).append(cell)
     *others, last = groups.values()
-    loop = asyncio.get_running_loop()
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
     for group in others:
         if (child_id := os.fork()) == 0:
-            # asyncio forgets the running loop in a new process.
+            # asyncio forgets the running loop in a new process, and recent versions the task too.
             asyncio._set_running_loop(loop)
+            if asyncio.current_task() is None:
+                asyncio._enter_task(loop, task)
             return group
         os.waitpid(child_id, 0)
     return last
