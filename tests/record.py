@@ -27,7 +27,9 @@ RECORD = "tests/record.json"
 # Running the tests writes these files, so they are not in any hash.
 _OUTPUTS = (RECORD, f"{RECORD}.new", "docs/images/ui.webp")
 # Only the hashes of suites with `reads_all_files` include these files.
-_DOCUMENTATION = re.compile(r"docs/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json")
+_DOCUMENTATION = re.compile(
+    r"(docs|findings)/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json"
+)
 _TEST_FILE = re.compile(r"tests/(.+/)?test_\w+\.py")
 MISSING, STALE = "missing", "stale"
 

@@ -87,6 +87,7 @@ def list_states() -> list[str]:
         ("touch README.md", ["pages"]),
         ("touch CHANGELOG.md", ["pages"]),
         ("mkdir bench; touch bench/figures.json", ["pages"]),
+        ("mkdir findings; touch findings/tool.sh", ["pages"]),
         ("mkdir docs/images; touch docs/images/ui.webp", []),
         (f"touch {RECORD} build/output skep/code.py", []),
     ],
