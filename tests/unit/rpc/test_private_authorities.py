@@ -1,11 +1,14 @@
-"""Clients that use Docker's TLS settings trust the private CAs that Docker trusts."""
+"""TLS clients trust the private CAs that Docker trusts."""
 
 from __future__ import annotations
 
 import contextlib
 import datetime
+import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from cryptography import x509
@@ -14,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from skep.rpc import registries
 from skep.swarmimport import engine
+from skep.worker.adapters import fetch
 
 HOST = "registry.example.org"
 
@@ -74,3 +78,18 @@ def test_swarm_is_trusted_through_docker(directory: Path, monkeypatch: pytest.Mo
     context = engine._load_tls_context()
     assert context is not None
     shake_hands(context, directory)
+
+
+def test_autoscaling_url_is_trusted_through_the_system(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    serving.load_cert_chain(directory / "cert.pem", directory / "key.pem")
+    client, server = socket.socketpair()
+    server.settimeout(30)
+    monkeypatch.setenv("SSL_CERT_FILE", str(directory / "ca.pem"))
+    monkeypatch.setattr(fetch, "_open_socket", lambda *_: client)
+    with ThreadPoolExecutor() as pool:
+        accepted = pool.submit(serving.wrap_socket, server, server_side=True)
+        with contextlib.closing(fetch._connect(urlsplit(f"https://{HOST}/"))):
+            accepted.result().close()
