@@ -6,6 +6,7 @@ A failure prints the command to replay it.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import subprocess
@@ -16,13 +17,26 @@ from typing import Any
 import pytest
 
 from skep.domain.rows.operations import OperationKind
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import (
+    DisruptionBudget,
+    FailureAction,
+    RunSpec,
+    ServiceSpec,
+    TaskSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
 from tests.sim.ablations import cluster as ablations
 from tests.sim.ablations.cluster import ABLATIONS
-from tests.sim.environment.world import simulate
+from tests.sim.cluster.cluster import SimCluster, errors_are_problems, run_operator
+from tests.sim.cluster.operator_services import Bad, with_release
+from tests.sim.environment.world import World, simulate
 from tests.sim.long import scenario
 from tests.sim.operations import table
 from tests.sim.operations.starters import list_kinds
 from tests.sim.scenarios import budgets, groups
+from tests.sim.scenarios.updates import start_cluster, wait_for_services
 
 ROOT = Path(__file__).parent.parent.parent
 Job = tuple[str, Any]
@@ -335,6 +349,40 @@ _BUDGET_VARIANTS = (
 )
 def test_disruption_budget_holds(job: Job) -> None:
     _run(job)
+
+
+def test_operator_replaces_a_bad_release_that_a_budget_blocks() -> None:
+    """One failed slot is too few for a rollback, but exhausts the budget."""
+    policy = UpdatePolicy(
+        max_failure_ratio=0.5, failure_action=FailureAction.ROLLBACK, order=UpdateOrder.STOP_FIRST
+    )
+    spec = ServiceSpec(
+        name="db",
+        task=TaskSpec(run=RunSpec(command=("db",))),
+        replicas=3,
+        update=policy,
+        disruption_budget=DisruptionBudget(max_unavailable=1),
+    )
+
+    async def run(world: World) -> None:
+        with errors_are_problems(world):
+            cluster = SimCluster(world, managers=1)
+            client = await start_cluster(cluster)
+            await client.services.create(spec)
+            await wait_for_services(cluster)
+            bad = with_release(spec, "2", Bad.START)
+            await client.services.update("db", bad)
+            await asyncio.sleep(60)
+            service = (await client.services.get("db")).service
+            assert service.update is not None
+            assert service.update.state is UpdateState.UPDATING
+            assert len(service.update.failed_slots) == 1
+            assert "--ignore-budget" in service.budget_wait
+            operator = await run_operator(cluster, world.now(), "user")
+            operator.wanted["db"] = bad
+            await wait_for_services(cluster)
+
+    simulate("blocked-release", run, 0)
 
 
 @pytest.mark.parametrize(
