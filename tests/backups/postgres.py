@@ -9,12 +9,17 @@ from tests.support.images import archive_of
 
 # Like the official image, this initializes an empty volume with a temporary server that listens
 # only on its Unix socket. Here, anything that is loaded into that server is discarded.
+# The final server rejects connections for a moment after it opens its port. A slow search for
+# archived WAL files extends that moment to several seconds.
 ENTRYPOINT = """
 if [ ! -e $$PGDATA/PG_VERSION ]; then
   mkdir -p /run/postgresql; chown postgres /run/postgresql
   setpriv --reuid=postgres --regid=postgres --clear-groups sh -ec '
     initdb -N -D /tmp/init; pg_ctl -D /tmp/init -o "-c listen_addresses=" start
     sleep 8; pg_ctl -D /tmp/init stop'
+  postgres-entrypoint postgres --version
+  install -o postgres /dev/null $$PGDATA/recovery.signal
+  exec postgres-entrypoint postgres -c hot_standby=off -c restore_command='sleep 1; false'
 fi
 exec postgres-entrypoint postgres
 """
