@@ -12,7 +12,7 @@ from tests.support.images import Image, archive_of, image_of, layer_of
 
 PYTHON = "example/wagtail-base:8"
 _PYTHON_VERSION = "3.13"
-_REQUIREMENTS = ("wagtail==8.1.1", "gunicorn", "psycopg[binary]")
+_REQUIREMENTS = ("wagtail==8.1.1", "django==6.1.4", "gunicorn==27.0.1", "psycopg[binary]==3.3.11")
 
 
 def build_archive() -> bytes:

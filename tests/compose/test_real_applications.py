@@ -128,6 +128,7 @@ COPY release.py .
 """
 WAGTAIL_SETTINGS = """
 from cms.settings.dev import *
+INSTALLED_APPS = [*INSTALLED_APPS, "django.contrib.postgres"]
 MEDIA_URL = "/media-{version}/"
 DATABASES = {{"default": {{
     "ENGINE": "django.db.backends.postgresql",
