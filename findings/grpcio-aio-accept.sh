@@ -15,6 +15,9 @@
 #   grpcio 1.86.1  at most 3 turns of the event loop for each call: False
 set -euo pipefail
 
+# grpcio 1.83.2 has no wheel for Python 3.15.
+python=/usr/bin/python3
+
 expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -62,9 +65,9 @@ asyncio.run(main())
 PYTHON
 seen=$(
     for version in 1.83.2 1.86.1; do
-        python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
-            --target "$folder/$version" "grpcio==$version"
-        PYTHONPATH="$folder/$version" python3 "$folder/calls.py"
+        python3 -m pip --python "$python" install --only-binary :all: --quiet --disable-pip-version-check \
+            --root-user-action ignore --target "$folder/$version" "grpcio==$version"
+        PYTHONPATH="$folder/$version" "$python" "$folder/calls.py"
     done
 )
 echo "$seen"

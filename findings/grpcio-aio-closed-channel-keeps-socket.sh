@@ -13,12 +13,16 @@
 #   stream open: 1, channel closed: 1, references dropped: 1, collected: 0
 set -euo pipefail
 
+# grpcio 1.83.2 has no wheel for Python 3.15.
+python=/usr/bin/python3
+
 expected=$(sed -n 's/^#   //p' "$0")
 directory=$(mktemp -d)
 trap 'rm -rf "$directory"' EXIT
-python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore --target "$directory" grpcio==1.83.2
+python3 -m pip --python "$python" install --only-binary :all: --quiet --disable-pip-version-check \
+    --root-user-action ignore --target "$directory" grpcio==1.83.2
 seen=$(
-    PYTHONPATH=$directory python3 - <<'PYTHON'
+    PYTHONPATH=$directory "$python" - <<'PYTHON'
 import asyncio
 import gc
 import glob

@@ -14,10 +14,14 @@
 #   its next call returned: b'hello'
 set -euo pipefail
 
+# grpcio 1.83.2 has no wheel for Python 3.15.
+python=/usr/bin/python3
+
 expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
-python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore --target "$folder" grpcio==1.83.2
+python3 -m pip --python "$python" install --only-binary :all: --quiet --disable-pip-version-check \
+    --root-user-action ignore --target "$folder" grpcio==1.83.2
 cat > "$folder/loops.py" <<'PYTHON'
 import asyncio
 
@@ -61,6 +65,6 @@ async def main():
 
 asyncio.run(main())
 PYTHON
-seen=$(python3 "$folder/loops.py")
+seen=$("$python" "$folder/loops.py")
 echo "$seen"
 [[ $seen == "$expected" ]] || { echo "The behavior has changed. Expected:" "$expected" >&2; exit 1; }

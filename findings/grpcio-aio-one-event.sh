@@ -16,6 +16,9 @@
 #   grpcio 1.86.1  more than 50 turns for 50 messages: False, for the next 50: True, if all bytes are read: False
 set -euo pipefail
 
+# grpcio 1.83.2 has no wheel for Python 3.15.
+python=/usr/bin/python3
+
 expected=$(sed -n 's/^#   //p' "$0")
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -103,10 +106,10 @@ asyncio.run(main())
 PYTHON
 seen=$(
     for version in 1.83.2 1.86.1; do
-        python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
-            --target "$folder/$version" "grpcio==$version"
-        PYTHONPATH="$folder/$version" python3 "$folder/events.py"
-        PYTHONPATH="$folder/$version" python3 "$folder/events.py" --all-bytes
+        python3 -m pip --python "$python" install --only-binary :all: --quiet --disable-pip-version-check \
+            --root-user-action ignore --target "$folder/$version" "grpcio==$version"
+        PYTHONPATH="$folder/$version" "$python" "$folder/events.py"
+        PYTHONPATH="$folder/$version" "$python" "$folder/events.py" --all-bytes
     done
 )
 echo "$seen"
