@@ -319,6 +319,26 @@ def test_a_predecessor_without_tasks_does_not_start_next_to_its_heir(
     assert [task.name for task in running(stage, "db", "postgres")] == ["postgres.1"]
 
 
+@pytest.mark.parametrize("is_anonymous", [False, True])
+def test_an_heir_waits_for_its_predecessor_after_the_rename_has_completed(
+    stage: Stage, is_anonymous: bool
+) -> None:
+    """An heir without replicas converges while the old task is still stopping."""
+    build = partial(db, 1, mounts=() if is_anonymous else (DATA,))
+    if is_anonymous:
+        with_retained_volume(stage, 1)
+    deploy(stage, build(replicas=1))
+    stage.deploy(shop(build("postgres", replicas=0)), prune=True)
+    run(stage, stalled=("db",))
+    assert stack_update(stage).state is UpdateState.COMPLETED
+    assert stage.task("db.1").status.state is TaskState.RUNNING
+    stage.deploy(shop(build("postgres", replicas=1)))
+    run(stage, stalled=("db",))
+    assert stage.task("postgres.1").desired_state is DesiredState.READY
+    run(stage)
+    assert [task.name for task in running(stage, "db", "postgres")] == ["postgres.1"]
+
+
 def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:
     """Its predecessor may have left for another node, where it started with an empty volume."""
     deploy(stage, db(1, mounts=(replace(DATA, is_movable=True),), update=START_FIRST))

@@ -98,9 +98,13 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
         return _excluding_tasks(view, service) if is_exclusive else []
     volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
     mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
-    # The services that its anonymous volumes have belonged to.
+    # The services that its anonymous volumes have belonged to. A rename can complete, which makes
+    # the predecessor a former owner, while the predecessor's tasks are still stopping.
     volume_owners = {
-        name for mount in mounts if service.name in mount.services for name in mount.services
+        name
+        for mount in mounts
+        if service.name in mount.services
+        for name in (*mount.services, *mount.former_services)
     }
     if not volume_owners and not has_writable_storage(service.spec):
         return _excluding_tasks(view, service) if is_exclusive else []
