@@ -13,13 +13,17 @@
 #   late: the client sees INTERNAL, the metric has code 2
 set -euo pipefail
 
+# grpcio 1.83.2 has no wheel for Python 3.15.
+python=/usr/bin/python3
+
 expected=$(sed -n 's/^#   //p' "$0")
 directory=$(mktemp -d)
 trap 'rm -rf "$directory"' EXIT
 micromamba create --quiet --yes --prefix "$directory/env" --channel conda-forge traefik=3.7.1 >/dev/null
-python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore --target "$directory" grpcio==1.83.2
+python3 -m pip --python "$python" install --only-binary :all: --quiet --disable-pip-version-check \
+    --root-user-action ignore --target "$directory" grpcio==1.83.2
 
-seen=$(cd "$directory" && timeout 120 python3 - <<'PYTHON'
+seen=$(cd "$directory" && timeout 120 "$python" - <<'PYTHON'
 import atexit, concurrent.futures, json, re, socket, subprocess, time, urllib.request
 
 import grpc
