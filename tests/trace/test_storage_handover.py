@@ -339,6 +339,36 @@ def test_an_heir_waits_for_its_predecessor_after_the_rename_has_completed(
     assert [task.name for task in running(stage, "db", "postgres")] == ["postgres.1"]
 
 
+def test_an_unrelated_service_with_a_former_name_does_not_delay_the_heir(stage: Stage) -> None:
+    with_retained_volume(stage, 1)
+    heir = db(1, "postgres", mounts=())
+    deploy(stage, heir, prune=True)
+    deploy(stage, heir, service("db"))
+    stage.remove("db")
+    stage.fail("postgres.1")
+    run(stage, stalled=("db",))
+    assert [task.name for task in running(stage, "db", "postgres")] == ["db.1", "postgres.1"]
+
+
+@pytest.mark.parametrize("is_anonymous", [False, True])
+def test_an_heir_waits_for_a_run_of_its_predecessor(stage: Stage, is_anonymous: bool) -> None:
+    build = partial(db, 1, mounts=() if is_anonymous else (DATA,))
+    if is_anonymous:
+        with_retained_volume(stage, 1)
+    deploy(stage, build(replicas=1))
+    deploy(stage, build(replicas=0))
+    request = StartOneOffRequest(request_id="r", ref="db")
+    stage.store.commit(lambda tx: start_one_off(tx, request, stage.env.ids.new_id))
+    stage.run()
+    [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
+    stage.deploy(shop(build("postgres")), prune=True)
+    run(stage, stalled=(one_off.service_name,))
+    assert stage.task("postgres.1").desired_state is DesiredState.READY
+    stage.report(stage.task(one_off.name), TaskState.COMPLETE)
+    run(stage)
+    assert [task.name for task in running(stage, "db", "postgres")] == ["postgres.1"]
+
+
 def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:
     """Its predecessor may have left for another node, where it started with an empty volume."""
     deploy(stage, db(1, mounts=(replace(DATA, is_movable=True),), update=START_FIRST))

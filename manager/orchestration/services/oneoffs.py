@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.stacklabel import labeled_stack
-from skep.domain.storage import write_same_storage
+from skep.domain.storage import write_same_storage, writes_to_any
 from skep.manager.database.store.core.tables import View
+from skep.manager.orchestration.volumes.anonymous import list_assigned_volumes
 
 
 def is_queue_watcher(service: Service | None) -> bool:
@@ -50,7 +51,11 @@ def find_excluding_runs(view: View, service: Service) -> Iterator[Service]:
             continue
         origin = find_origin(view, run)
         is_replaced = origin is None or origin.is_removing or service.name in origin.heirs
-        if _is_run_of(view, run, service) or (
-            is_replaced and write_same_storage(run.spec, service.spec)
-        ):
+        if _is_run_of(view, run, service) or (is_replaced and _shares_storage(view, run, service)):
             yield run
+
+
+def _shares_storage(view: View, run: Service, service: Service) -> bool:
+    # A run mounts anonymous volumes by name, but they are not in the service's spec.
+    anonymous = [volume.name for volume in list_assigned_volumes(view, service)]
+    return write_same_storage(run.spec, service.spec) or writes_to_any(run.spec, anonymous)

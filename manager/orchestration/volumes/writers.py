@@ -17,7 +17,6 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import (
     has_writable_storage,
-    may_retain_anonymous_volumes,
     writable_storage_of,
     write_same_storage,
     writes_to_any,
@@ -26,6 +25,7 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.handovers import list_replaced
 from skep.manager.orchestration.services.oneoffs import find_excluding_runs
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of
+from skep.manager.orchestration.volumes.anonymous import list_assigned_volumes
 
 
 def previous_writers(view: View, service: Service, *, include_lost: bool = True) -> list[Task]:
@@ -96,16 +96,9 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
     is_exclusive = service.spec.task.is_exclusive or service.spec.mode.is_job
     if service.spec.update.order is UpdateOrder.START_FIRST:
         return _excluding_tasks(view, service) if is_exclusive else []
-    volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
-    mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
-    # The services that its anonymous volumes have belonged to. A rename can complete, which makes
-    # the predecessor a former owner, while the predecessor's tasks are still stopping.
-    volume_owners = {
-        name
-        for mount in mounts
-        if service.name in mount.services
-        for name in (*mount.services, *mount.former_services)
-    }
+    assigned = {row.name: row.anonymous for row in list_assigned_volumes(view, service)}
+    # The services that its anonymous volumes have belonged to.
+    volume_owners = {name for mount in assigned.values() if mount for name in mount.services}
     if not volume_owners and not has_writable_storage(service.spec):
         return _excluding_tasks(view, service) if is_exclusive else []
     retained = {name for task in view.tasks_of_service(service.id) for _, name in task.volumes}
@@ -152,6 +145,8 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
                 )
                 inherits_volumes = (other_service.is_removing or is_ahead) and (
                     other_service.name in volume_owners
+                    # A rename can complete while the predecessor's tasks are still stopping.
+                    or any(name in assigned for _, name in task.volumes)
                     or (
                         bool(task.volumes)
                         and writes_to_any(service.spec, (name for _, name in task.volumes))
@@ -170,10 +165,7 @@ def _find_data_nodes(view: View, service: Service) -> set[NodeId]:
             volumes += (row for row in view.all(Volume) if storage.may_be(row.name))
         else:
             volumes.append(view.named(Volume, storage.name))
-    if may_retain_anonymous_volumes(service.spec):
-        volumes += (
-            r for r in view.all(Volume) if r.anonymous and service.name in r.anonymous.services
-        )
+    volumes += list_assigned_volumes(view, service)
     places = (place for row in volumes if row is not None for place in row.ledger.bound)
     return {place.node_id for place in places if place.node_id and not place.is_network}
 
