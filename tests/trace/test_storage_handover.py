@@ -350,20 +350,24 @@ def test_an_unrelated_service_with_a_former_name_does_not_delay_the_heir(stage: 
     assert [task.name for task in running(stage, "db", "postgres")] == ["db.1", "postgres.1"]
 
 
-@pytest.mark.parametrize("is_anonymous", [False, True])
-def test_an_heir_waits_for_a_run_of_its_predecessor(stage: Stage, is_anonymous: bool) -> None:
-    build = partial(db, 1, mounts=() if is_anonymous else (DATA,))
-    if is_anonymous:
+@pytest.mark.parametrize(
+    ("old_mounts", "new_mounts"), [((), ()), ((DATA,), (DATA,)), ((), (DATA,))]
+)
+def test_an_heir_waits_for_a_run_of_its_predecessor_on_the_same_volume(
+    stage: Stage, old_mounts: tuple[Mount, ...], new_mounts: tuple[Mount, ...]
+) -> None:
+    if not old_mounts:
         with_retained_volume(stage, 1)
-    deploy(stage, build(replicas=1))
-    deploy(stage, build(replicas=0))
+    deploy(stage, db(1, mounts=old_mounts))
+    deploy(stage, db(1, mounts=old_mounts, replicas=0))
     request = StartOneOffRequest(request_id="r", ref="db")
     stage.store.commit(lambda tx: start_one_off(tx, request, stage.env.ids.new_id))
     stage.run()
     [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
-    stage.deploy(shop(build("postgres")), prune=True)
+    stage.deploy(shop(db(1, "postgres", mounts=new_mounts)), prune=True)
     run(stage, stalled=(one_off.service_name,))
-    assert stage.task("postgres.1").desired_state is DesiredState.READY
+    is_waiting = stage.task("postgres.1").desired_state is DesiredState.READY
+    assert is_waiting == (old_mounts == new_mounts)
     stage.report(stage.task(one_off.name), TaskState.COMPLETE)
     run(stage)
     assert [task.name for task in running(stage, "db", "postgres")] == ["postgres.1"]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.stacklabel import labeled_stack
-from skep.domain.storage import write_same_storage, writes_to_any
+from skep.domain.storage import retained_targets, writable_storage_of, write_same_storage
 from skep.manager.database.store.core.tables import View
-from skep.manager.orchestration.volumes.anonymous import list_assigned_volumes
+from skep.manager.orchestration.services.revisions import stack_name
 
 
 def is_queue_watcher(service: Service | None) -> bool:
@@ -57,5 +57,7 @@ def find_excluding_runs(view: View, service: Service) -> Iterator[Service]:
 
 def _shares_storage(view: View, run: Service, service: Service) -> bool:
     # A run mounts anonymous volumes by name, but they are not in the service's spec.
-    anonymous = [volume.name for volume in list_assigned_volumes(view, service)]
-    return write_same_storage(run.spec, service.spec) or writes_to_any(run.spec, anonymous)
+    rows = (view.named(Volume, storage.name) for storage in writable_storage_of(run.spec))
+    volumes = [row for row in rows if row is not None and row.stack == stack_name(view, service)]
+    has_anonymous = bool(retained_targets(service.spec, volumes))
+    return has_anonymous or write_same_storage(run.spec, service.spec)

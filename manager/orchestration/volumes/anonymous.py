@@ -29,15 +29,6 @@ from skep.manager.orchestration.services.revisions import spec_of, stack_name
 from skep.manager.orchestration.stops import stop_task
 
 
-def list_assigned_volumes(view: View, service: Service) -> list[Volume]:
-    """Return the anonymous volumes that name a service as an owner.
-
-    During a rename, a volume is assigned to both services. See `volumes_of_service` for its user.
-    """
-    volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
-    return [row for row in volumes if row.anonymous and service.name in row.anonymous.services]
-
-
 def volumes_of_service(view: View, service: Service, volumes: Iterable[Volume]) -> list[Volume]:
     """Return the anonymous volumes in `volumes` that are retained for a service.
 

@@ -17,6 +17,7 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import (
     has_writable_storage,
+    may_retain_anonymous_volumes,
     writable_storage_of,
     write_same_storage,
     writes_to_any,
@@ -25,7 +26,6 @@ from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.handovers import list_replaced
 from skep.manager.orchestration.services.oneoffs import find_excluding_runs
 from skep.manager.orchestration.services.revisions import latest_revision, spec_of
-from skep.manager.orchestration.volumes.anonymous import list_assigned_volumes
 
 
 def previous_writers(view: View, service: Service, *, include_lost: bool = True) -> list[Task]:
@@ -96,7 +96,7 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
     is_exclusive = service.spec.task.is_exclusive or service.spec.mode.is_job
     if service.spec.update.order is UpdateOrder.START_FIRST:
         return _excluding_tasks(view, service) if is_exclusive else []
-    assigned = {row.name: row.anonymous for row in list_assigned_volumes(view, service)}
+    assigned = {row.name: row.anonymous for row in _list_anonymous_volumes(view, service)}
     # The services that its anonymous volumes have belonged to.
     volume_owners = {name for mount in assigned.values() if mount for name in mount.services}
     if not volume_owners and not has_writable_storage(service.spec):
@@ -157,6 +157,12 @@ def _find_writers(view: View, service: Service, *, include_lost: bool) -> list[T
     return writers
 
 
+def _list_anonymous_volumes(view: View, service: Service) -> list[Volume]:
+    """Return the anonymous volumes that name a service. During a rename, they name both."""
+    volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
+    return [row for row in volumes if row.anonymous and service.name in row.anonymous.services]
+
+
 def _find_data_nodes(view: View, service: Service) -> set[NodeId]:
     """Return the nodes that hold the local storage that a service writes to."""
     volumes: list[Volume | None] = []
@@ -165,7 +171,7 @@ def _find_data_nodes(view: View, service: Service) -> set[NodeId]:
             volumes += (row for row in view.all(Volume) if storage.may_be(row.name))
         else:
             volumes.append(view.named(Volume, storage.name))
-    volumes += list_assigned_volumes(view, service)
+    volumes += _list_anonymous_volumes(view, service)
     places = (place for row in volumes if row is not None for place in row.ledger.bound)
     return {place.node_id for place in places if place.node_id and not place.is_network}
 
