@@ -350,20 +350,32 @@ def test_an_unrelated_service_with_a_former_name_does_not_delay_the_heir(stage: 
     assert [task.name for task in running(stage, "db", "postgres")] == ["db.1", "postgres.1"]
 
 
-@pytest.mark.parametrize(
-    ("old_mounts", "new_mounts"), [((), ()), ((DATA,), (DATA,)), ((), (DATA,))]
-)
-def test_an_heir_waits_for_a_run_of_its_predecessor_on_the_same_volume(
-    stage: Stage, old_mounts: tuple[Mount, ...], new_mounts: tuple[Mount, ...]
-) -> None:
-    if not old_mounts:
+def start_run_of_db(stage: Stage, mounts: tuple[Mount, ...]) -> Task:
+    """Stop `db`, and run its default command. Without mounts, it has an anonymous volume."""
+    if not mounts:
         with_retained_volume(stage, 1)
-    deploy(stage, db(1, mounts=old_mounts))
-    deploy(stage, db(1, mounts=old_mounts, replicas=0))
+    deploy(stage, db(1, mounts=mounts))
+    deploy(stage, db(1, mounts=mounts, replicas=0))
     request = StartOneOffRequest(request_id="r", ref="db")
     stage.store.commit(lambda tx: start_one_off(tx, request, stage.env.ids.new_id))
     stage.run()
     [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
+    return one_off
+
+
+@pytest.mark.parametrize(
+    ("old_mounts", "new_mounts"),
+    [
+        ((), ()),
+        ((DATA,), (DATA,)),
+        ((), (DATA,)),
+        ((), (replace(DATA, source="data-{{.Task.Slot}}"),)),
+    ],
+)
+def test_an_heir_waits_for_a_run_of_its_predecessor_on_the_same_volume(
+    stage: Stage, old_mounts: tuple[Mount, ...], new_mounts: tuple[Mount, ...]
+) -> None:
+    one_off = start_run_of_db(stage, old_mounts)
     stage.deploy(shop(db(1, "postgres", mounts=new_mounts)), prune=True)
     run(stage, stalled=(one_off.service_name,))
     is_waiting = stage.task("postgres.1").desired_state is DesiredState.READY
@@ -371,6 +383,37 @@ def test_an_heir_waits_for_a_run_of_its_predecessor_on_the_same_volume(
     stage.report(stage.task(one_off.name), TaskState.COMPLETE)
     run(stage)
     assert [task.name for task in running(stage, "db", "postgres")] == ["postgres.1"]
+
+
+@pytest.mark.parametrize("mounts", [(), (DATA,)])
+def test_an_heir_still_waits_for_a_run_once_the_former_name_is_reused(
+    stage: Stage, mounts: tuple[Mount, ...]
+) -> None:
+    one_off = start_run_of_db(stage, mounts)
+    heir = partial(db, 1, "postgres", mounts=mounts)
+    for services in (
+        [heir(replicas=0)],
+        [heir(replicas=0), service("db")],
+        [heir(), service("db")],
+    ):
+        stage.deploy(shop(*services), prune=True)
+        run(stage, stalled=(one_off.service_name,))
+    assert stage.task("postgres.1").desired_state is DesiredState.READY
+    stage.report(stage.task(one_off.name), TaskState.COMPLETE)
+    run(stage)
+    assert running(stage, "postgres")
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_service_waits_for_the_run_of_another_only_if_it_takes_over_the_volume(
+    stage: Stage, is_shared: bool
+) -> None:
+    one_off = start_run_of_db(stage, (DATA,))
+    origin = db(1, mounts=(DATA,) if is_shared else (replace(DATA, source="other"),), replicas=0)
+    for replicas in (0, 1):
+        stage.deploy(shop(origin, db(1, "postgres", replicas=replicas)))
+        run(stage, stalled=(one_off.service_name,))
+    assert bool(running(stage, "postgres")) == is_shared
 
 
 def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:

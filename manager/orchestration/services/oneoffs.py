@@ -49,10 +49,18 @@ def find_excluding_runs(view: View, service: Service) -> Iterator[Service]:
     for run in view.all(Service):
         if run.one_off is None or not run.one_off.excludes_service:
             continue
-        origin = find_origin(view, run)
-        is_replaced = origin is None or origin.is_removing or service.name in origin.heirs
-        if _is_run_of(view, run, service) or (is_replaced and _shares_storage(view, run, service)):
+        if _is_run_of(view, run, service) or _takes_over_storage(view, run, service):
             yield run
+
+
+def _takes_over_storage(view: View, run: Service, service: Service) -> bool:
+    """Return whether a service writes to a run's storage in place of the run's own service."""
+    if not _shares_storage(view, run, service):
+        return False
+    origin = find_origin(view, run)
+    if origin is None or origin.is_removing or service.name in origin.heirs:
+        return True
+    return not _shares_storage(view, run, origin)
 
 
 def _shares_storage(view: View, run: Service, service: Service) -> bool:
