@@ -28,7 +28,7 @@ RECORD = "tests/record.json"
 _OUTPUTS = (RECORD, f"{RECORD}.new", "docs/images/ui.webp")
 # Only the hashes of suites with `reads_all_files` include these files.
 _DOCUMENTATION = re.compile(
-    r"(docs|findings)/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json"
+    r"(docs|findings|\.ci)/.*|.*\.md|deploy/site/keywords\.toml|bench/figures\.json"
 )
 _TEST_FILE = re.compile(r"tests/(.+/)?test_\w+\.py")
 MISSING, STALE = "missing", "stale"

@@ -88,6 +88,7 @@ def list_states() -> list[str]:
         ("touch CHANGELOG.md", ["pages"]),
         ("mkdir bench; touch bench/figures.json", ["pages"]),
         ("mkdir findings; touch findings/tool.sh", ["pages"]),
+        ("mkdir .ci; touch .ci/run", ["pages"]),
         ("mkdir docs/images; touch docs/images/ui.webp", []),
         (f"touch {RECORD} build/output skep/code.py", []),
     ],
