@@ -350,6 +350,9 @@ def test_an_unrelated_service_with_a_former_name_does_not_delay_the_heir(stage: 
     assert [task.name for task in running(stage, "db", "postgres")] == ["db.1", "postgres.1"]
 
 
+UPLOADS = replace(DATA, source="uploads", target="/uploads")
+
+
 def start_run_of_db(stage: Stage, mounts: tuple[Mount, ...]) -> Task:
     """Stop `db`, and run its default command. Without mounts, it has an anonymous volume."""
     if not mounts:
@@ -359,7 +362,8 @@ def start_run_of_db(stage: Stage, mounts: tuple[Mount, ...]) -> Task:
     request = StartOneOffRequest(request_id="r", ref="db")
     stage.store.commit(lambda tx: start_one_off(tx, request, stage.env.ids.new_id))
     stage.run()
-    [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
+    runs: list[Task] = [task for task in stage.store.tables.all(Task) if task.origin]
+    [one_off] = runs
     return one_off
 
 
@@ -404,16 +408,33 @@ def test_an_heir_still_waits_for_a_run_once_the_former_name_is_reused(
     assert running(stage, "postgres")
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_a_service_waits_for_the_run_of_another_only_if_it_takes_over_the_volume(
-    stage: Stage, is_shared: bool
+@pytest.mark.parametrize("kept", [(), (UPLOADS,)])
+def test_a_service_waits_for_a_run_whose_volume_it_takes_over(
+    stage: Stage, kept: tuple[Mount, ...]
 ) -> None:
-    one_off = start_run_of_db(stage, (DATA,))
-    origin = db(1, mounts=(DATA,) if is_shared else (replace(DATA, source="other"),), replicas=0)
-    for replicas in (0, 1):
-        stage.deploy(shop(origin, db(1, "postgres", replicas=replicas)))
-        run(stage, stalled=(one_off.service_name,))
-    assert bool(running(stage, "postgres")) == is_shared
+    one_off = start_run_of_db(stage, (DATA, *kept))
+    stage.deploy(shop(db(1, mounts=kept, replicas=0), db(1, "postgres")))
+    run(stage, stalled=(one_off.service_name,))
+    assert stage.task("postgres.1").desired_state is DesiredState.READY
+    stage.report(stage.task(one_off.name), TaskState.COMPLETE)
+    run(stage)
+    assert running(stage, "postgres")
+
+
+def test_a_service_restarts_and_updates_next_to_a_run_that_borrows_its_volume(stage: Stage) -> None:
+    web, tool = partial(db, name="web", mounts=(UPLOADS,)), db(1, "tool", mounts=(), replicas=0)
+    deploy(stage, web(1), tool)
+    request = StartOneOffRequest(request_id="", ref="tool")
+    stage.deploy(shop(db(1, "tool", mounts=(UPLOADS,))), partial=True, run=request)
+    stage.run()
+    [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
+    stage.fail("web.1")
+    run(stage, 60, stalled=(one_off.service_name,))
+    assert running(stage, "web")
+    stage.deploy(shop(web(2), tool))
+    run(stage, 60, stalled=(one_off.service_name,))
+    assert [version_of(stage, task) for task in running(stage, "web")] == [2]
+    assert stage.task(one_off.name).status.state is TaskState.RUNNING
 
 
 def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:

@@ -54,13 +54,15 @@ def find_excluding_runs(view: View, service: Service) -> Iterator[Service]:
 
 
 def _takes_over_storage(view: View, run: Service, service: Service) -> bool:
-    """Return whether a service writes to a run's storage in place of the run's own service."""
+    """Return whether a service writes to a run's storage, and did not share it from the start."""
     if not _shares_storage(view, run, service):
         return False
     origin = find_origin(view, run)
     if origin is None or origin.is_removing or service.name in origin.heirs:
         return True
-    return not _shares_storage(view, run, origin)
+    earlier = (r for r in view.revisions_of(service.id) if r.created_at_ns <= run.created_at_ns)
+    at_start = max(earlier, key=lambda revision: revision.number, default=None)
+    return at_start is None or not write_same_storage(run.spec, at_start.spec)
 
 
 def _shares_storage(view: View, run: Service, service: Service) -> bool:
