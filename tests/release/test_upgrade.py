@@ -81,6 +81,8 @@ def test_upgrade_loses_no_request_and_no_data(upgrade: Upgrade) -> None:
             output = await asyncio.to_thread(skep, "upgrade", PACKAGE, "--all")
         return load.report, output
 
+    # The machines share their CPUs, so follow the changelog's advice for a 0.4.0 leader.
+    skep("cluster", "update", "--node-timeout=1m")
     tasks = list_tasks()
     assert all(pid for pid, _ in tasks)
     report, output = asyncio.run(run_upgrade())

@@ -347,7 +347,10 @@ def kill_installation() -> None:
 def run_upgrade(site: Site) -> None:
     """Upgrade in three attempts. Push under an old leader, a new one, and during the last step."""
     containers = list_containers()
+    # The machines share their CPUs, so follow the changelog's advice for a 0.4.0 leader.
+    skep("cluster", "update", "--node-timeout=1m")
     kill_command(site)
+    skep("cluster", "update", "--node-timeout=6s")
     assert list_containers() == containers
     wait_for_deploy("blog", push(site, "blog", "v2"), "v2")
 
