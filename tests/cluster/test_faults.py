@@ -72,7 +72,6 @@ def steady(cluster: ContainerCluster, engine: str) -> ServiceUnderTest:
     return ServiceUnderTest(cluster, engine)
 
 
-@pytest.mark.smoke
 def test_killed_worker(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     node = steady.find_busiest_worker()
     cluster.kill(node)
@@ -102,7 +101,6 @@ def test_disconnected_worker(cluster: ContainerCluster, steady: ServiceUnderTest
     steady.wait_until_recovered()
 
 
-@pytest.mark.smoke
 def test_killed_leader(cluster: ContainerCluster, steady: ServiceUnderTest) -> None:
     before = steady.task_ids()
     leader = cluster.leader()

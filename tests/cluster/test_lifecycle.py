@@ -25,7 +25,6 @@ from tests.support.containers import (
 from tests.support.local_cluster import eventually
 
 
-@pytest.mark.smoke
 def test_cluster_has_formed(cluster: ContainerCluster) -> None:
     nodes = cluster.nodes()
     assert {name: node.description.address for name, node in nodes.items()} == ADDRESSES
@@ -36,7 +35,6 @@ def test_cluster_has_formed(cluster: ContainerCluster) -> None:
         assert node.availability is (Availability.ACTIVE if name in WORKERS else Availability.DRAIN)
 
 
-@pytest.mark.smoke
 def test_cli_works_in_client_container(cluster: ContainerCluster) -> None:
     listed = cluster.docker("exec", cluster.container("client"), "skep", "node", "ls", "-q")
     assert len(listed.split()) == len(ADDRESSES)
@@ -47,7 +45,6 @@ def test_each_worker_has_separate_engine(cluster: ContainerCluster) -> None:
     assert len(ids) == len(WORKERS)
 
 
-@pytest.mark.smoke
 def test_every_node_serves_published_port(cluster: ContainerCluster, engine: str) -> None:
     port = cluster.port()
     service = cluster.create(cluster.spec(engine, replicas=2, port=port))
@@ -99,7 +96,6 @@ def test_rolling_update(cluster: ContainerCluster, engine: str, order: UpdateOrd
     cluster.wait_settled(service.name, 4, engine)
 
 
-@pytest.mark.smoke
 def test_stack_with_network(cluster: ContainerCluster, engine: str) -> None:
     """The client service is healthy only if it can reach the other service by name from any
     node.
