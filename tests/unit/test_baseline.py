@@ -55,6 +55,8 @@ def list_violations() -> list[str]:
         for field in public_names.list_unreserved(released, current, REMOVED):
             violations.append(f"reserve the number of {field}")
         if age == 0:
+            if (internal := build.ROOT / f"tests/data/internal-{version}.txt").exists():
+                released.update(internal.read_text().splitlines())
             changes = (build.ROOT / "CHANGELOG.md").read_text().partition(f"## {version}\n")[0]
             for name in public_names.list_unannounced(released, current, changes):
                 violations.append(f"name `{name}` in CHANGELOG.md")
