@@ -33,6 +33,7 @@ from skep.domain.spec.service import (
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.database.store.core.transaction import Transaction
+from skep.manager.orchestration.services.revisions import REVISION_HISTORY_LIMIT
 from skep.manager.orchestration.volumes.writers import previous_writers
 from skep.manager.workloads.stacks.core.oneoffs import start_one_off
 from tests.support.ledger import build_ledger
@@ -353,12 +354,12 @@ def test_an_unrelated_service_with_a_former_name_does_not_delay_the_heir(stage: 
 UPLOADS = replace(DATA, source="uploads", target="/uploads")
 
 
-def start_run_of_db(stage: Stage, mounts: tuple[Mount, ...]) -> Task:
+def start_run_of_db(stage: Stage, mounts: tuple[Mount, ...], *others: ServiceSpec) -> Task:
     """Stop `db`, and run its default command. Without mounts, it has an anonymous volume."""
     if not mounts:
         with_retained_volume(stage, 1)
-    deploy(stage, db(1, mounts=mounts))
-    deploy(stage, db(1, mounts=mounts, replicas=0))
+    deploy(stage, db(1, mounts=mounts), *others)
+    deploy(stage, db(1, mounts=mounts, replicas=0), *others)
     request = StartOneOffRequest(request_id="r", ref="db")
     stage.store.commit(lambda tx: start_one_off(tx, request, stage.env.ids.new_id))
     stage.run()
@@ -408,33 +409,61 @@ def test_an_heir_still_waits_for_a_run_once_the_former_name_is_reused(
     assert running(stage, "postgres")
 
 
-@pytest.mark.parametrize("kept", [(), (UPLOADS,)])
+@pytest.mark.parametrize("is_ordered", [False, True])
+@pytest.mark.parametrize(("kept", "shared"), [((), ()), ((UPLOADS,), ()), ((UPLOADS,), (UPLOADS,))])
 def test_a_service_waits_for_a_run_whose_volume_it_takes_over(
-    stage: Stage, kept: tuple[Mount, ...]
+    stage: Stage, kept: tuple[Mount, ...], shared: tuple[Mount, ...], is_ordered: bool
 ) -> None:
-    one_off = start_run_of_db(stage, (DATA, *kept))
-    stage.deploy(shop(db(1, mounts=kept, replicas=0), db(1, "postgres")))
-    run(stage, stalled=(one_off.service_name,))
-    assert stage.task("postgres.1").desired_state is DesiredState.READY
+    one_off = start_run_of_db(stage, (DATA, *kept), db(1, "postgres", mounts=shared))
+    services = db(1, mounts=kept, replicas=0), db(2, "postgres", mounts=(DATA, *shared))
+    # With this edge, `db` keeps its old spec.
+    edges = (after("db", "cache", Condition.HEALTHY),) if is_ordered else ()
+    stage.deploy(shop(*services, service("cache"), dependencies=edges))
+    run(stage, 60, stalled=(one_off.service_name, "cache"))
+    assert 2 not in [version_of(stage, task) for task in running(stage, "postgres")]
     stage.report(stage.task(one_off.name), TaskState.COMPLETE)
     run(stage)
-    assert running(stage, "postgres")
+    assert [version_of(stage, task) for task in running(stage, "postgres")] == [2]
 
 
-def test_a_service_restarts_and_updates_next_to_a_run_that_borrows_its_volume(stage: Stage) -> None:
-    web, tool = partial(db, name="web", mounts=(UPLOADS,)), db(1, "tool", mounts=(), replicas=0)
-    deploy(stage, web(1), tool)
+def check_unaffected_by_run(stage: Stage, one_off: Task, *others: ServiceSpec) -> None:
+    """Check that `web` restarts, and is updated until its first revision has been deleted."""
+    stage.fail("web.1")
+    run(stage, 60, stalled=(one_off.service_name,))
+    assert running(stage, "web")
+    for version in range(2, REVISION_HISTORY_LIMIT + 4):
+        stage.deploy(shop(db(version, "web", mounts=(UPLOADS,)), *others), prune=True)
+        run(stage, 60, stalled=(one_off.service_name,))
+        assert [version_of(stage, task) for task in running(stage, "web")] == [version]
+    assert stage.task(one_off.name).status.state is TaskState.RUNNING
+
+
+@pytest.mark.parametrize("kept", [(DATA, UPLOADS), (DATA,)])
+def test_a_run_does_not_delay_a_service_that_has_shared_its_volume(
+    stage: Stage, kept: tuple[Mount, ...]
+) -> None:
+    one_off = start_run_of_db(stage, (DATA, UPLOADS), db(1, "web", mounts=(UPLOADS,)))
+    check_unaffected_by_run(stage, one_off, db(1, mounts=kept, replicas=0))
+
+
+def test_a_run_does_not_delay_a_service_that_starts_to_share_its_volume(stage: Stage) -> None:
+    one_off = start_run_of_db(stage, (UPLOADS,), db(1, "web", mounts=()))
+    stage.deploy(shop(db(1, mounts=(UPLOADS,), replicas=0), db(2, "web", mounts=(UPLOADS,))))
+    run(stage, 60, stalled=(one_off.service_name,))
+    assert [version_of(stage, task) for task in running(stage, "web")] == [2]
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_a_run_does_not_delay_a_service_whose_volume_it_borrows(
+    stage: Stage, is_deployed: bool
+) -> None:
+    others = [db(1, "tool", mounts=(), replicas=0)] if is_deployed else []
+    deploy(stage, db(1, "web", mounts=(UPLOADS,)), *others)
     request = StartOneOffRequest(request_id="", ref="tool")
     stage.deploy(shop(db(1, "tool", mounts=(UPLOADS,))), partial=True, run=request)
     stage.run()
     [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
-    stage.fail("web.1")
-    run(stage, 60, stalled=(one_off.service_name,))
-    assert running(stage, "web")
-    stage.deploy(shop(web(2), tool))
-    run(stage, 60, stalled=(one_off.service_name,))
-    assert [version_of(stage, task) for task in running(stage, "web")] == [2]
-    assert stage.task(one_off.name).status.state is TaskState.RUNNING
+    check_unaffected_by_run(stage, one_off, *others)
 
 
 def test_a_repeated_rename_does_not_move_an_heir_that_has_started(stage: Stage) -> None:

@@ -15,17 +15,19 @@ from skep.domain.rows.releases import list_on_trial
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
+from skep.domain.spec.storage import Mount
 from skep.domain.storage import (
     has_writable_storage,
     may_retain_anonymous_volumes,
+    retained_targets,
     writable_storage_of,
     write_same_storage,
     writes_to_any,
 )
 from skep.manager.database.store.core.tables import View
 from skep.manager.orchestration.services.handovers import list_replaced
-from skep.manager.orchestration.services.oneoffs import find_excluding_runs
-from skep.manager.orchestration.services.revisions import latest_revision, spec_of
+from skep.manager.orchestration.services.oneoffs import find_origin, is_run_of
+from skep.manager.orchestration.services.revisions import latest_revision, spec_of, stack_name
 
 
 def previous_writers(view: View, service: Service, *, include_lost: bool = True) -> list[Task]:
@@ -183,6 +185,43 @@ def _excluding_tasks(view: View, service: Service, homes: Container[NodeId] = ()
         tasks += (t for t in view.tasks_of_service(run.id) if t.is_wanted and t.node_id is None)
         tasks += (task for task, _ in _live_tasks(view, run, homes))
     return tasks
+
+
+def find_excluding_runs(view: View, service: Service) -> Iterator[Service]:
+    """Yield the runs that must exit before a task of this service starts.
+
+    They execute the default command of this service, or of a service whose storage it takes over.
+    """
+    for run in view.all(Service):
+        if run.one_off is None or not run.one_off.excludes_service:
+            continue
+        if is_run_of(view, run, service) or _takes_over_storage(view, run, service):
+            yield run
+
+
+def _takes_over_storage(view: View, run: Service, service: Service) -> bool:
+    """Return whether a service is a new writer of storage that a run's service does not keep."""
+    if not _shares_storage(view, run.spec, service):
+        return False
+    spec, origin = run.spec, find_origin(view, run)
+    if origin is not None and not origin.is_removing and service.name not in origin.heirs:
+        target = _target_specs(view, origin).get(origin.name, origin.spec)
+        mounts = spec.task.run.mounts
+        given_up = (m for m in mounts if not write_same_storage(_with_mounts(spec, m), target))
+        spec = _with_mounts(spec, *given_up)
+    return _shares_storage(view, spec, service) and not _has_written(view, service, spec)
+
+
+def _with_mounts(spec: ServiceSpec, *mounts: Mount) -> ServiceSpec:
+    return replace(spec, task=replace(spec.task, run=replace(spec.task.run, mounts=mounts)))
+
+
+def _shares_storage(view: View, run_spec: ServiceSpec, service: Service) -> bool:
+    # A run mounts anonymous volumes by name, but they are not in the service's spec.
+    rows = (view.named(Volume, storage.name) for storage in writable_storage_of(run_spec))
+    volumes = [row for row in rows if row is not None and row.stack == stack_name(view, service)]
+    has_anonymous = bool(retained_targets(service.spec, volumes))
+    return has_anonymous or write_same_storage(run_spec, service.spec)
 
 
 def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:

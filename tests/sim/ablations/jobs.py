@@ -82,7 +82,7 @@ def _ignore_one_off_writers(patch: pytest.MonkeyPatch) -> None:
 
 def _ignore_early_runs(patch: pytest.MonkeyPatch) -> None:
     """Exclude a single writer only by the runs that were started after it was created."""
-    find_runs = writers.find_excluding_runs  # type: ignore[attr-defined]
+    find_runs = writers.find_excluding_runs
 
     def find_later_runs(view: View, service: Service) -> list[Service]:
         return [
@@ -92,7 +92,15 @@ def _ignore_early_runs(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(writers, "find_excluding_runs", find_later_runs)
 
 
+def _ignore_takeovers(patch: pytest.MonkeyPatch) -> None:
+    """Start a service on a volume that it takes over from a run of another service."""
+    patch.setattr(writers, "_takes_over_storage", lambda *_: False)
+
+
 JOBS = {
+    "a new writer waits for a run of the previous one": Ablation(
+        _ignore_takeovers, "one-off-runs", range(2), ("alongside",)
+    ),
     "a single writer waits for a run that preceded it": Ablation(
         _ignore_early_runs, "one-off-runs", range(2), ("alongside",)
     ),

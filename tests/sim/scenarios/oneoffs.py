@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.oneoffs import StartOneOffRequest
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
@@ -18,17 +18,22 @@ from tests.sim.environment.world import World
 from tests.sim.scenarios.stacks import inject_random_outage
 from tests.sim.scenarios.updates import start_cluster
 
-ROUNDS = 2
+ROUNDS = 3
 WITHIN_S = 120.0
 # Longer than any outage.
 RECOVERY_S = 30
 
 
 async def one_off_runs(world: World) -> None:
-    """Stop the database, run its default command, and start the database again at once."""
+    """Stop the database, run its default command, and start the database again at once.
+
+    In the last round, another service takes over its volume instead.
+    """
     rng = world.rng("one-off runs")
     mount = Mount(kind=MountKind.VOLUME, source="data", target="/data")
     run = RunSpec(command=("db",), stop_grace_ns=SECOND_NS, mounts=(mount,))
+    db = ServiceSpec(name="db", task=TaskSpec(run=run))
+    emptied = replace(db, replicas=0, task=TaskSpec(run=replace(run, mounts=())))
     with errors_are_problems(world):
         cluster = SimCluster(world)
         client = await start_cluster(cluster)
@@ -59,16 +64,20 @@ async def one_off_runs(world: World) -> None:
             )
 
         # The first run precedes its service.
-        stack = StackSpec(name="shop", services=(ServiceSpec(name="db", task=TaskSpec(run=run)),))
+        stack = StackSpec(name="shop", services=(db,))
         first = StartOneOffRequest(request_id="", ref="db")
         await client.stacks.deploy(stack, partial=True, run=first)
         await client.stacks.deploy(stack)
-        for _ in range(ROUNDS):
+        for number in range(1, ROUNDS + 1):
             await world.eventually("db runs", lambda: processes() == ["db"], within_s=WITHIN_S)
             await client.services.scale("db", 0)
             await world.eventually("db has stopped", is_stopped, within_s=WITHIN_S)
             started = await client.runs.start("db")
-            await client.services.scale("db", 1)
+            if number < ROUNDS:
+                await client.services.scale("db", 1)
+            else:
+                services = (emptied, replace(db, name="heir"))
+                await client.stacks.deploy(replace(stack, services=services))
             inject_random_outage(world, cluster, rng)
             await world.eventually("the run finishes", are_runs_finished, within_s=WITHIN_S)
             for _ in range(RECOVERY_S):
@@ -76,4 +85,4 @@ async def one_off_runs(world: World) -> None:
                 processes()
             if seen.get(started.name, set()) - {started.task.id}:
                 world.problem(f"violation: {started.name} was repeated")
-        await world.eventually("db runs", lambda: processes() == ["db"], within_s=WITHIN_S)
+        await world.eventually("the heir runs", lambda: processes() == ["heir"], within_s=WITHIN_S)

@@ -44,12 +44,12 @@ from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of, caller_principal
 from skep.manager.database.store.core.tables import View
 from skep.manager.database.store.core.transaction import Transaction
-from skep.manager.orchestration.services.oneoffs import find_excluding_runs, runs_of
+from skep.manager.orchestration.services.oneoffs import runs_of
 from skep.manager.orchestration.services.principals import revision_principal
 from skep.manager.orchestration.services.revisions import latest_revision, stack_name
 from skep.manager.orchestration.services.runs import check_manual_run
 from skep.manager.orchestration.volumes.anonymous import volumes_of_service, volumes_of_slot
-from skep.manager.orchestration.volumes.writers import previous_writers
+from skep.manager.orchestration.volumes.writers import find_excluding_runs, previous_writers
 from skep.manager.workloads.resources.core.checks import check_name_free, mark_removed
 from skep.manager.workloads.resources.core.find import find
 from skep.manager.workloads.stacks.core.releases.watch import record_run
