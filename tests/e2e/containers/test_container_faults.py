@@ -42,7 +42,7 @@ from tests.support.images import make_image
 from tests.support.local_cluster import eventually, local_cluster
 from tests.support.netcluster import CONVERGED_S, PLANES, Net, unavailable_reason
 from tests.support.registry import Registry, served
-from tests.support.remains import HostResources
+from tests.support.remains import CGROUPS, HostResources
 
 DISK_BYTES = 192 << 20
 REPLICAS = 6
@@ -193,6 +193,18 @@ def test_update_survives_repeated_dockerd_crashes(yard: FaultCluster) -> None:
     yard.wait_converged(service)
     # The outages were brief, so no task was affected.
     assert yard.failed_tasks(service) == []
+    yard.remove_and_check_no_leaks(service)
+
+
+def test_cgroups_of_an_interrupted_start_are_removed(yard: FaultCluster) -> None:
+    """If dockerd dies, `runc create` is killed, possibly before it has recorded its cgroups."""
+    service = yard.create(yard.spec("interrupted"))
+    [task] = yard.tasks(service)
+    path = f"skep/{task.node_id}/containers"
+    parents = [*CGROUPS.glob(path), *CGROUPS.glob(f"*/{path}")]
+    assert parents
+    for parent in parents:
+        (parent / ("0" * 64)).mkdir(exist_ok=True)
     yard.remove_and_check_no_leaks(service)
 
 

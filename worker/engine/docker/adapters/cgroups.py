@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from skep.domain.messages.execution import TaskUsage
 from skep.worker.engine.adapters import kernelfiles
+from skep.worker.engine.docker.core.membership import list_container_ids
 from skep.worker.engine.docker.core.stats import find_usage_files, parse_usage, read_mounts
 
 ROOT = Path("/sys/fs/cgroup")
@@ -50,11 +51,15 @@ def kill_conmon(container_id: str) -> None:
                     os.kill(int(proc_dir.name), signal.SIGKILL)
 
 
-def prune(parent: str) -> bool:
-    """Remove an empty cgroup and its empty ancestors from all hierarchies, ignoring errors.
+def prune(parent: str, container_ids: Collection[str]) -> bool:
+    """Remove a cgroup, its children and its ancestors from all hierarchies, if they are empty.
+
+    If dockerd dies, `runc create` is killed, and the engine may never remove the cgroups that it
+    had created (Docker 28.2.2, containerd 1.6.20). Errors are ignored.
 
     Args:
         parent: Path of the cgroup, such as "/skep/w1/containers".
+        container_ids: The children to keep, because the engine may still read their OOM counters.
 
     Returns:
         Whether Podman's conmon cgroup is the only child left in it.
@@ -67,15 +72,19 @@ def prune(parent: str) -> bool:
         for hierarchy in hierarchies:
             directory = hierarchy / parent.lstrip("/")
             with contextlib.suppress(OSError):
-                (directory / CONMON_CGROUP).rmdir()
-            with contextlib.suppress(OSError):
-                has_only_conmon |= [path.name for path in directory.iterdir() if path.is_dir()] == [
-                    CONMON_CGROUP
-                ]
+                for name in _list_children(directory):
+                    if set(list_container_ids(name)).isdisjoint(container_ids):
+                        with contextlib.suppress(OSError):
+                            (directory / name).rmdir()
+                has_only_conmon |= _list_children(directory) == [CONMON_CGROUP]
                 while directory != hierarchy:
                     directory.rmdir()
                     directory = directory.parent
     return has_only_conmon
+
+
+def _list_children(cgroup: Path) -> list[str]:
+    return [path.name for path in cgroup.iterdir() if path.is_dir()]
 
 
 class _Paths(NamedTuple):

@@ -648,7 +648,9 @@ class DockerEngine:
         deadline = self._env.now() + PRUNE_DEADLINE_S
         while self._unpruned and not self._may_start_containers():
             parent = self._unpruned.pop()
-            if await self._work.in_thread(cgroups.prune, parent) and self._env.now() < deadline:
+            known = {task.record.container_id for task in self._tasks}
+            has_only_conmon = await self._work.in_thread(cgroups.prune, parent, known)
+            if has_only_conmon and self._env.now() < deadline:
                 self._unpruned.add(parent)
                 await self._env.clock.sleep(PRUNE_PERIOD_S)
 
