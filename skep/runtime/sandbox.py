@@ -18,7 +18,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from skep.errors import BudgetExceeded
+from skep.errors import BudgetExceeded, CallError, Code
 from skep.runtime.confinement.resources import limit_resources
 
 T = TypeVar("T")
@@ -123,7 +123,9 @@ async def _run_child(job: bytes, cpu_limit_s: int, niceness: int) -> tuple[bytes
             output, _ = await child.communicate(job)
             return output, await child.wait()
     except TimeoutError:
-        raise BudgetExceeded(f"takes longer than {DEADLINE_S:g} s") from None
+        # The child has not used up its CPU time, so its input is not to blame.
+        message = f"the manager is too busy to process this request within {DEADLINE_S:g} s"
+        raise CallError(Code.UNAVAILABLE, f"{message}; try again later") from None
     finally:
         if child.returncode is None:
             # `child.kill` could reap the process without asyncio's knowledge.

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from skep.errors import BudgetExceeded
+from skep.errors import BudgetExceeded, CallError, Code
 from skep.runtime import sandbox
 from skep.runtime.sandbox import ProcessSandbox
 from tests.support.sandbox import NICENESS
@@ -74,8 +74,9 @@ def test_a_child_is_reaped_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> N
         return children[-1]
 
     async def run() -> None:
-        with pytest.raises(BudgetExceeded, match=r"longer than 0\.01 s"):
+        with pytest.raises(CallError, match=r"too busy .* within 0\.01 s") as raised:
             await ProcessSandbox(child_niceness=NICENESS).run_isolated(signal.pause)
+        assert raised.value.code is Code.UNAVAILABLE
         assert [child.returncode for child in children] == [-signal.SIGKILL]
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", create_and_record)
