@@ -33,3 +33,19 @@ class TestPostgres(ScenariosWithPowerCut):
         deployment.deploy()
         deployment.check_recovered()
         assert deployment.ask("get_timeline") == timeline + 1
+
+    def test_member_recovers_from_failed_rewind(self, deployment: Deployment) -> None:
+        """An unreadable file in pg_wal aborts pg_rewind midway. A base backup skips that file."""
+        skep, lost = deployment.project.skep, deployment.find_leader_node()
+        path = "/var/lib/postgresql/data/pgdata/pg_wal/unreadable"
+        with deployment.lose(lost):
+            deployment.wait_for_status(lost, "down")
+            deployment.check_writes()
+            primary = deployment.ask("find_leader").replace("pg-", "postgres_pg.")
+            skep("exec", primary, "install", "--mode=0", "/patroni.yaml", path)
+        try:
+            deployment.check_recovered()
+        finally:
+            skep("exec", primary, "rm", path)
+        logs = skep("service", "logs", "postgres_pg")
+        assert 'could not open file "pg_wal/unreadable"' in logs

@@ -63,5 +63,6 @@ configs:
         listen: 0.0.0.0:5432
         data_dir: /var/lib/postgresql/data/pgdata
         basebackup: {checkpoint: fast}
+        remove_data_directory_on_rewind_failure: true
         pg_hba: [local all all peer, host all all all scram-sha-256, host replication replicator all scram-sha-256]
         authentication: {superuser: {username: postgres}, replication: {username: replicator}}

@@ -16,6 +16,8 @@ services:
     x-ready:
       test: bash -c '</dev/tcp/localhost/5672' && rabbitmqctl eval_file /etc/rabbitmq/ready.erl
       interval: 15s
+      # rabbitmqctl starts an Erlang VM, which is slow on a busy node.
+      timeout: 1m
       start_period: 5m
       start_interval: 3s
     pre_stop: [{command: rabbitmq-upgrade drain}]
