@@ -464,7 +464,7 @@ class Sandbox(Protocol):
 
         Raises:
             BudgetExceeded: It exceeded a limit, or its result is too large.
-            CallError: UNAVAILABLE if the machine is too busy to run it in time.
+            CallError: RESOURCE_EXHAUSTED if the machine is too busy to run it in time.
             Exception: Whatever the function raised.
         """
         return function(*arguments)

@@ -125,7 +125,7 @@ async def _run_child(job: bytes, cpu_limit_s: int, niceness: int) -> tuple[bytes
     except TimeoutError:
         # The child has not used up its CPU time, so its input is not to blame.
         message = f"the manager is too busy to process this request within {DEADLINE_S:g} s"
-        raise CallError(Code.UNAVAILABLE, f"{message}; try again later") from None
+        raise CallError(Code.RESOURCE_EXHAUSTED, f"{message}; try again later") from None
     finally:
         if child.returncode is None:
             # `child.kill` could reap the process without asyncio's knowledge.

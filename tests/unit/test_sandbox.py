@@ -76,7 +76,7 @@ def test_a_child_is_reaped_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> N
     async def run() -> None:
         with pytest.raises(CallError, match=r"too busy .* within 0\.01 s") as raised:
             await ProcessSandbox(child_niceness=NICENESS).run_isolated(signal.pause)
-        assert raised.value.code is Code.UNAVAILABLE
+        assert raised.value.code is Code.RESOURCE_EXHAUSTED
         assert [child.returncode for child in children] == [-signal.SIGKILL]
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", create_and_record)
