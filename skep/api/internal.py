@@ -52,7 +52,7 @@ INTERNAL: Mapping[str, str] = {
     ),
     "AutoscaleStatus": "is_queue_idle",
     "BusyStops": "latest_tasks",
-    "OneOff": "restore_id watched_revision",
+    "OneOff": "borrowed_targets restore_id watched_revision",
     "SleepStatus": "attempt",
     "Vip": "index",
     "Task": (

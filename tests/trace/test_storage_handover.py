@@ -426,6 +426,23 @@ def test_a_service_waits_for_a_run_whose_volume_it_takes_over(
     assert [version_of(stage, task) for task in running(stage, "postgres")] == [2]
 
 
+@pytest.mark.parametrize("how", ["removed", "pruned", "unmounted"])
+def test_a_service_that_shares_one_volume_of_a_run_waits_for_another(
+    stage: Stage, how: str
+) -> None:
+    one_off = start_run_of_db(stage, (DATA, UPLOADS), db(1, "web", mounts=(UPLOADS,)))
+    if how == "removed":
+        stage.remove("db")
+        run(stage, 60, stalled=(one_off.service_name,))
+    others = [db(1, mounts=(), replicas=0)] if how == "unmounted" else []
+    stage.deploy(shop(db(2, "web", mounts=(DATA, UPLOADS)), *others), prune=True)
+    run(stage, 60, stalled=(one_off.service_name,))
+    assert 2 not in [version_of(stage, task) for task in running(stage, "web")]
+    stage.report(stage.task(one_off.name), TaskState.COMPLETE)
+    run(stage)
+    assert [version_of(stage, task) for task in running(stage, "web")] == [2]
+
+
 def check_unaffected_by_run(stage: Stage, one_off: Task, *others: ServiceSpec) -> None:
     """Check that `web` restarts, and is updated until its first revision has been deleted."""
     stage.fail("web.1")
@@ -458,11 +475,14 @@ def test_a_run_does_not_delay_a_service_whose_volume_it_borrows(
     stage: Stage, is_deployed: bool
 ) -> None:
     others = [db(1, "tool", mounts=(), replicas=0)] if is_deployed else []
-    deploy(stage, db(1, "web", mounts=(UPLOADS,)), *others)
+    deploy(stage, db(1, "web", mounts=(UPLOADS,), replicas=0), *others)
     request = StartOneOffRequest(request_id="", ref="tool")
     stage.deploy(shop(db(1, "tool", mounts=(UPLOADS,))), partial=True, run=request)
     stage.run()
     [one_off] = (task for task in stage.store.tables.all(Task) if task.origin)
+    scale(stage, 1, "web")
+    run(stage, 60, stalled=(one_off.service_name,))
+    assert running(stage, "web")
     check_unaffected_by_run(stage, one_off, *others)
 
 

@@ -200,20 +200,22 @@ def find_excluding_runs(view: View, service: Service) -> Iterator[Service]:
 
 
 def _takes_over_storage(view: View, run: Service, service: Service) -> bool:
-    """Return whether a service is a new writer of storage that a run's service does not keep."""
-    if not _shares_storage(view, run.spec, service):
+    """Return whether a service is a new writer of storage that a run's service has given up."""
+    if run.one_off is None or not _shares_storage(view, run.spec, service):
         return False
-    spec, origin = run.spec, find_origin(view, run)
+    origin, target = find_origin(view, run), None
     if origin is not None and not origin.is_removing and service.name not in origin.heirs:
-        target = _target_specs(view, origin).get(origin.name, origin.spec)
-        mounts = spec.task.run.mounts
-        given_up = (m for m in mounts if not write_same_storage(_with_mounts(spec, m), target))
-        spec = _with_mounts(spec, *given_up)
-    return _shares_storage(view, spec, service) and not _has_written(view, service, spec)
+        target = _find_own_target(view, origin, _target_specs(view, origin))
+    owned = (m for m in run.spec.task.run.mounts if m.target not in run.one_off.borrowed_targets)
+    return any(
+        _shares_storage(view, spec, service) and not _has_written(view, service, spec)
+        for spec in (_with_only_mount(run.spec, mount) for mount in owned)
+        if target is None or not write_same_storage(spec, target)
+    )
 
 
-def _with_mounts(spec: ServiceSpec, *mounts: Mount) -> ServiceSpec:
-    return replace(spec, task=replace(spec.task, run=replace(spec.task.run, mounts=mounts)))
+def _with_only_mount(spec: ServiceSpec, mount: Mount) -> ServiceSpec:
+    return replace(spec, task=replace(spec.task, run=replace(spec.task.run, mounts=(mount,))))
 
 
 def _shares_storage(view: View, run_spec: ServiceSpec, service: Service) -> bool:

@@ -42,3 +42,5 @@ class OneOff(Struct, frozen=True, kw_only=True):
     """If set, the autoscaler reads the queue of this revision of a sleeping service in the run."""
     added_targets: tuple[str, ...] = ()
     """The normalized targets of the mounts that the run has added to its service's."""
+    borrowed_targets: tuple[str, ...] = ()
+    """The targets of the storage that the run writes to, but the deployed service did not."""

@@ -38,7 +38,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, Mount, MountKind
-from skep.domain.storage import has_writable_storage, normalize_path
+from skep.domain.storage import has_writable_storage, normalize_path, writable_storage_of
 from skep.errors import CallError, Code, invalid_field
 from skep.manager.database.rpc.errors import failed_precondition
 from skep.manager.database.store.core.authors import author_of, caller_principal
@@ -147,6 +147,7 @@ def _create(  # noqa: PLR0913 - two are options
             author=author_of(tx),
             excludes_service=excludes_service,
             added_targets=() if trial is None else list_added_targets(request, parent.spec),
+            borrowed_targets=_list_borrowed_targets(tx, parent),
         ),
     )
     if is_recorded:
@@ -162,6 +163,14 @@ def list_added_targets(request: StartOneOffRequest, spec: ServiceSpec) -> tuple[
     """Return the normalized targets of the mounts in `spec` that only the run has."""
     added = set(map(normalize_path, request.spec.added_targets))
     return tuple(sorted(added & {normalize_path(mount.target) for mount in spec.task.run.mounts}))
+
+
+def _list_borrowed_targets(view: View, parent: Service) -> tuple[str, ...]:
+    """Return the targets of a definition's storage that the deployed service does not write to."""
+    deployed = view.get(Service, parent.id)
+    owned = () if deployed is None else writable_storage_of(deployed.spec)
+    named = (storage for storage in writable_storage_of(parent.spec) if storage.name)
+    return tuple(sorted({s.mount.target for s in named if not any(map(s.overlaps, owned))}))
 
 
 def get_one_off(view: View, ref: str) -> OneOffView:
