@@ -443,6 +443,17 @@ def test_a_service_that_shares_one_volume_of_a_run_waits_for_another(
     assert [version_of(stage, task) for task in running(stage, "web")] == [2]
 
 
+def test_a_service_still_waits_for_a_run_while_its_takeover_is_being_undone(stage: Stage) -> None:
+    old = db(1, "web", mounts=()), service("cache")
+    one_off = start_run_of_db(stage, (DATA,), *old)
+    edges = (after("web", "cache", Condition.HEALTHY),)
+    stage.deploy(shop(db(2, "web"), service("cache", 2), dependencies=edges), prune=True)
+    run(stage, 20, stalled=(one_off.service_name,))
+    stage.deploy(shop(db(1, replicas=0), *old, dependencies=edges), prune=True)
+    run(stage, 10, stalled=(one_off.service_name, "cache"))
+    assert 2 not in [version_of(stage, task) for task in running(stage, "web")]
+
+
 def check_unaffected_by_run(stage: Stage, one_off: Task, *others: ServiceSpec) -> None:
     """Check that `web` restarts, and is updated until its first revision has been deleted."""
     stage.fail("web.1")

@@ -206,11 +206,12 @@ def _takes_over_storage(view: View, run: Service, service: Service) -> bool:
     origin, target = find_origin(view, run), None
     if origin is not None and not origin.is_removing and service.name not in origin.heirs:
         target = _find_own_target(view, origin, _target_specs(view, origin))
+    own_target = _find_own_target(view, service, _target_specs(view, service))
     owned = (m for m in run.spec.task.run.mounts if m.target not in run.one_off.borrowed_targets)
     return any(
         _shares_storage(view, spec, service) and not _has_written(view, service, spec)
         for spec in (_with_only_mount(run.spec, mount) for mount in owned)
-        if target is None or not write_same_storage(spec, target)
+        if not all(item and write_same_storage(spec, item) for item in (target, own_target))
     )
 
 
