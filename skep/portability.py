@@ -553,6 +553,29 @@ def watch_listener(sock: socket.socket, accept: Callable[[], object]) -> Callabl
     return lambda: loop.remove_reader(sock)
 
 
+def drop_late_grpc_events() -> None:
+    """Make the running event loop ignore gRPC's events once it is closed. Safe to call repeatedly.
+
+    Closing a channel does not wait for the last events of its calls. On Windows, one thread passes
+    all events to their loops, and ends with the RuntimeError of a closed one (grpcio 1.83.2).
+    """
+    if not _IS_WINDOWS:
+        return
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+
+    def call_soon_threadsafe(callback: Callable[..., object], *args: object, **options: Any) -> Any:
+        try:
+            return type(loop).call_soon_threadsafe(loop, callback, *args, **options)
+        except RuntimeError:
+            if getattr(callback, "__module__", "") != "grpc._cython.cygrpc":
+                raise
+            return None
+
+    vars(loop)["call_soon_threadsafe"] = call_soon_threadsafe
+
+
 def read_peer_uid(host: str, port: int, server_port: int) -> int | None:
     """Return the user of the local process that connected from `port`. Requires Linux."""
     import socket

@@ -19,6 +19,7 @@ import time
 import weakref
 from typing import Any
 
+from skep import portability
 from skep.domain.identity import manager_host, original_caller
 from skep.errors import NEEDS_IDENTITY, CallError, Code, StreamBroken, connection_error
 from skep.identity.adapters.credentials import Credentials, FixedCredentials, IdentityMetadata
@@ -129,6 +130,7 @@ class _GrpcChannel:
             await channel.close(None)
 
     def _get_channel(self) -> grpc.aio.Channel:
+        portability.drop_late_grpc_events()
         if self._credentials is None:
             if self._channel is None:
                 self._channel = grpc.aio.insecure_channel(self._target, options=_CHANNEL_OPTIONS)

@@ -19,9 +19,12 @@ import tempfile
 import threading
 import unittest
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest import mock
+
+import grpc
 
 from skep import portability
 from skep.cli import main
@@ -30,6 +33,8 @@ from skep.client.adapters import archives, stackfiles
 from skep.domain import bundles
 from skep.domain.base import replace
 from skep.errors import Rejected
+from skep.rpc.transport import GrpcTransport
+from skep.runtime.env import Channel, Stream
 from skep.stackfile import ParsedStack
 
 IS_WINDOWS = sys.platform == "win32"
@@ -157,6 +162,39 @@ class Offline(unittest.TestCase):
 
         assert asyncio.run(transfer()) == data
         os.close(reader)
+
+    def test_closing_a_loop_leaves_the_streams_of_other_loops_working(self) -> None:
+        def echo(frames: Iterator[bytes], _: object) -> Iterator[bytes]:
+            yield from frames
+
+        methods: dict[str, Any] = {"Echo": grpc.stream_stream_rpc_method_handler(echo)}
+        handlers = [grpc.method_handlers_generic_handler("grpc.Test", methods)]
+        server = grpc.server(self.enterContext(ThreadPoolExecutor(2)), handlers)
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        self.addCleanup(server.stop, None)
+
+        async def exchange(stream: Stream) -> Stream:
+            async with asyncio.timeout(30):
+                await stream.send(b"hello")
+                assert await stream.receive() == b"hello"
+            return stream
+
+        async def connect() -> Stream:
+            channel = GrpcTransport().channel(address)
+            channels.append(channel)
+            return await exchange(await channel.open("grpc.Test/Echo", deadline_s=30))
+
+        async def run() -> None:
+            remaining = await connect()
+            # Closing it only now ensures that the stream's last event follows the end of its loop.
+            await (await asyncio.to_thread(asyncio.run, connect())).close()
+            for _ in range(100):
+                await exchange(remaining)
+            await remaining.close()
+
+        channels: list[Channel] = []
+        asyncio.run(run())
 
     @unittest.skipUnless(IS_WINDOWS, "requires Windows")
     def test_variables_match_in_any_case(self) -> None:
