@@ -28,6 +28,7 @@ import grpc
 
 from skep import portability
 from skep.cli import main
+from skep.cli.commands import top
 from skep.cli.parser import command_line, options
 from skep.client.adapters import archives, stackfiles
 from skep.domain import bundles
@@ -194,6 +195,21 @@ class Offline(unittest.TestCase):
             await remaining.close()
 
         channels: list[Channel] = []
+        asyncio.run(run())
+
+    def test_dashboard_stops_even_if_the_cluster_changes_at_that_moment(self) -> None:
+        async def run() -> None:
+            model = top._DashboardModel(mock.AsyncMock(), "", "")
+            drawn = asyncio.Semaphore(0)
+            with mock.patch.object(model, "refresh"):
+                painting = asyncio.create_task(model.paint(drawn.release))
+                for _ in range(2):  # It draws before and after its first refresh.
+                    await drawn.acquire()
+                model._changed.set()
+                asyncio.get_running_loop().call_soon(painting.cancel)
+                await asyncio.wait([painting], timeout=10)
+                assert painting.cancelled()
+
         asyncio.run(run())
 
     @unittest.skipUnless(IS_WINDOWS, "requires Windows")

@@ -224,7 +224,9 @@ class _DashboardModel:
             await self._refresh_with_status(draw)
             draw()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), QUIET_PERIOD_S)
+                # In Python 3.11, `wait_for` loses a cancellation that coincides with the event.
+                async with asyncio.timeout(QUIET_PERIOD_S):
+                    await self._changed.wait()
             await asyncio.sleep(max(0.0, started_at + DRAW_PERIOD_S - loop.time()))
 
     async def _refresh_with_status(self, draw: Callable[[], None]) -> None:
