@@ -84,7 +84,7 @@ _HUGE_PAGES = {
 }
 
 SUITES: Mapping[str, Suite] = {
-    # .ci/run runs these.
+    # These cover all components. .ci/run runs those that fit into its time.
     DEFAULT: Suite(
         "most unit tests, a few simulations and a deploy",
         ("sanity", "unit"),
