@@ -10,7 +10,7 @@ import re
 import signal
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -120,19 +120,16 @@ class ResticProcess:
         """Stop the process. Its stdin stays open until then, so it cannot save partial input."""
         try:
             self._interrupt()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._drain(), INTERRUPT_GRACE_S)
+            await _wait_briefly(self._drain)
         finally:
             self._kill()
             self._watchdog.cancel()
         # A process that is blocked on a file server may not exit even now.
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._drain(), INTERRUPT_GRACE_S)
+        await _wait_briefly(self._drain)
         assert self._child.stdin is not None
         self._child.stdin.close()
         self._errors.cancel()
-        with contextlib.suppress(OSError):
-            await asyncio.wait_for(self._child.stdin.wait_closed(), INTERRUPT_GRACE_S)
+        await _wait_briefly(self._child.stdin.wait_closed)
         await asyncio.wait((self._errors, self._watchdog))
 
     async def _drain(self) -> None:
@@ -230,6 +227,21 @@ class ResticProcess:
                 detail = f"restic made no progress for {self._limits.stall_s:g} s"
                 self._abort(ResticError(Failure.UNREACHABLE, detail))
         self._abort(ResticError(Failure.OTHER, f"timed out after {self._limits.total_s:g} s"))
+
+
+async def _wait_briefly(work: Callable[[], Awaitable[None]]) -> None:
+    """Run `work` for at most `INTERRUPT_GRACE_S`, ignoring OSError.
+
+    In Python 3.11.2, `wait_for` can lose a cancellation, and `timeout` raises CancelledError in a
+    task that was canceled before, so the timeout needs a task of its own.
+    """
+
+    async def run() -> None:
+        with contextlib.suppress(TimeoutError, OSError):
+            async with asyncio.timeout(INTERRUPT_GRACE_S):
+                await work()
+
+    await asyncio.create_task(run())
 
 
 @contextlib.asynccontextmanager

@@ -89,3 +89,30 @@ def test_malformed_snapshots_do_not_hide_the_others() -> None:
     rows = [{**valid, "id": "../a"}, {**valid, "time": "0001-01-01T00:00:00"}, valid]
     with mock.patch.object(Restic, "_run", return_value=json.dumps(rows)):
         assert [row.id for row in asyncio.run(Restic(mock.Mock()).snapshots())] == [valid["id"]]
+
+
+def test_cancellation_is_not_lost_while_the_process_is_closed() -> None:
+    async def cancel_after(iterations: int) -> bool:
+        has_finished = asyncio.Event()
+
+        async def command() -> None:
+            backend = Backend((), {"PATH": SYSTEM_PATH}, ())
+            async with start_process(
+                ("true",), backend, Limits(), directory="/", discard=False
+            ) as process:
+                await process.finish()
+                has_finished.set()
+
+        task = asyncio.create_task(command())
+        await has_finished.wait()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        was_running = task.cancel()
+        await asyncio.wait((task,))
+        assert task.cancelled() == was_running
+        return was_running
+
+    iterations = 0
+    while asyncio.run(cancel_after(iterations)):
+        iterations += 1
+    assert iterations
