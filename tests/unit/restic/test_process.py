@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -104,11 +105,13 @@ def test_cancellation_is_not_lost_while_the_process_is_closed() -> None:
                 has_finished.set()
 
         task = asyncio.create_task(command())
+        task.add_done_callback(lambda _: has_finished.set())
         await has_finished.wait()
         for _ in range(iterations):
             await asyncio.sleep(0)
         was_running = task.cancel()
-        await asyncio.wait((task,))
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
         assert task.cancelled() == was_running
         return was_running
 
