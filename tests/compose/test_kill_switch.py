@@ -101,7 +101,11 @@ class Scene:
             is_expected = (sender != self._sender) == is_replaced
             return sender if is_expected and sender in self.outside.tunneled else ""
 
-        self._sender = eventually(find_sender, DEADLINE_S, f"the published port after {step}")
+        try:
+            self._sender = eventually(find_sender, DEADLINE_S, f"the published port after {step}")
+        except AssertionError as error:
+            error.add_note(self._describe())
+            raise
         counts = self.outside.tunneled[self._sender]
         before = {kind: counts[kind] for kind in KINDS}
 
@@ -110,6 +114,14 @@ class Scene:
 
         eventually(is_flowing, DEADLINE_S, f"traffic in the tunnel after {step}")
         assert self.outside.read_leaks() == {}, step
+
+    def _describe(self) -> str:
+        """Return each node's response, and the sockets, which show whether the sender is stuck."""
+        call = self.cluster.client.call
+        responses = [call(fetch_response, node.address, 8080) for node in self.cluster.nodes]
+        node, pid = self.find_owner()
+        sockets = node.run("nsenter", f"--target={pid}", "--net", "ss", "-tuan").stdout.decode()
+        return f"previous sender: {self._sender}; responses: {responses}\n{sockets}"
 
 
 @pytest.fixture
