@@ -573,7 +573,7 @@ def drop_late_grpc_events() -> None:
                 raise
             return None
 
-    vars(loop)["call_soon_threadsafe"] = call_soon_threadsafe
+    loop.call_soon_threadsafe = call_soon_threadsafe  # type: ignore[method-assign]
 
 
 def read_peer_uid(host: str, port: int, server_port: int) -> int | None:
