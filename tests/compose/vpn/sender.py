@@ -49,6 +49,8 @@ def main(canary: str, host: str, port: str) -> None:
 
     def serve() -> None:
         with listener.accept()[0] as client, socket.create_connection(("peer", 80), TIMEOUT_S):
+            # A client that is cut off after its handshake must not block the others.
+            client.settimeout(TIMEOUT_S)
             client.recv(1)
             client.sendall(own_id.encode())
 
