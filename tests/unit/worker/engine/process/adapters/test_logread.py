@@ -255,14 +255,17 @@ def test_slow_reader_is_told_how_many_bytes_rotation_dropped(
     policy = LogPolicy(max_bytes=64 * 1024, max_files=2)
 
     async def body(harness: Harness) -> None:
+        # The task waits for the reader, because bytes dropped before its first line do not count.
         script = (
-            "import time,sys\nfor i in range(100000):\n print('%06d' % i)\n"
-            " if i % 1000 == 0: sys.stdout.flush(); time.sleep(0.003)"
+            "import os,time,sys\nfor i in range(100000):\n print('%06d' % i)\n"
+            " if i % 1000 == 0: sys.stdout.flush(); time.sleep(0.003)\n"
+            f" while i == 0 and not os.path.exists('{tmp_path}/go'): time.sleep(0.01)"
         )
         await harness.run("t1", "python3", "-c", script, log=policy)
         reader = await harness.engine.logs(T1, LogQuery(follow=True))
         lines: list[LogLine] = []
         await follow(reader, lines, lambda: bool(lines))
+        (tmp_path / "go").touch()
         await harness.engine.wait(T1)
         lost_bytes, chunk = 0, LogChunk()
         while not chunk.is_end:
