@@ -81,14 +81,13 @@ class Scene:
 
     def find_owner(self) -> tuple[DockerMachine, str]:
         """Return the machine that runs the owner, and the ID of its main process there."""
+        return eventually(self._list_owners, DEADLINE_S, "a running owner")[0]
+
+    def _list_owners(self) -> list[tuple[DockerMachine, str]]:
         script = 'docker inspect -f "{{.State.Pid}}" $(docker ps -q -f name=media_vpn)'
-
-        def find() -> list[tuple[DockerMachine, str]]:
-            results = ((node, node.run("sh", "-c", script)) for node in self.cluster.nodes[1:])
-            pids = [(node, run.stdout.decode().strip()) for node, run in results]
-            return [(node, pid) for node, pid in pids if pid.isdecimal()]
-
-        return eventually(find, DEADLINE_S, "a running owner")[0]
+        results = ((node, node.run("sh", "-c", script)) for node in self.cluster.nodes[1:])
+        pids = [(node, run.stdout.decode().strip()) for node, run in results]
+        return [(node, pid) for node, pid in pids if pid.isdecimal()]
 
     def expect_traffic(self, step: str, *, is_replaced: bool = True) -> None:
         """Wait for all kinds of traffic in the tunnel, and assert that none has been outside it."""
@@ -119,8 +118,10 @@ class Scene:
         """Return each node's response, and the sockets, which show whether the sender is stuck."""
         call = self.cluster.client.call
         responses = [call(fetch_response, node.address, 8080) for node in self.cluster.nodes]
-        node, pid = self.find_owner()
-        sockets = node.run("nsenter", f"--target={pid}", "--net", "ss", "-tuan").stdout.decode()
+        sockets = "".join(
+            node.run("nsenter", f"--target={pid}", "--net", "ss", "-tuan").stdout.decode()
+            for node, pid in self._list_owners()
+        )
         return f"previous sender: {self._sender}; responses: {responses}\n{sockets}"
 
 
