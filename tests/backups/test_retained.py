@@ -166,6 +166,9 @@ def test_dump_of_the_wrong_database_can_be_undone_even_after_a_prune(machines: C
     name = project.rows("service", "ps", "shop_db")[0]["node"]
     node = next(node for node in machines.nodes if node.name == name)
     project.skep("service", "scale", "shop_db=0")
+    # Docker keeps the volume of a container that the agent is still removing.
+    users = ("docker", "ps", "--all", "--quiet", "--filter=volume=shop_data")
+    eventually(lambda: not node.run(*users).stdout, WITHIN_S)
     node.execute("docker", "system", "prune", "--volumes", "--force")
     assert b"shop_data" not in node.run("docker", "volume", "ls").stdout
     eventually(lambda: "missing on" in project.skep("volume", "ls"), WITHIN_S)
