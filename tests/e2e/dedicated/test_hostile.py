@@ -252,6 +252,7 @@ async def wait_for_connections_closed(pid: int, files: int) -> None:
         await asyncio.sleep(0.2)
 
 
+@pytest.mark.timeout(1200)
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="requires sys.remote_exec")
 def test_manager_survives_hostile_connections(
     managers: Managers, honest: subprocess.Popen[bytes], tmp_path: Path
@@ -273,17 +274,17 @@ def test_manager_survives_hostile_connections(
         # Warm up first, because resources that are allocated once, such as threads, are not leaks.
         for port in (control, raft, metrics):
             await attack(port, STRANGERS, AT_ONCE)
-        files, memory = open_files(pid), memory_bytes(pid)
-        used = await measure_used_bytes(pid, tmp_path / "trim.py")
+        files, memory = open_files(pid), await measure_used_bytes(pid, tmp_path / "trim.py")
+        await attack(control, (*STRANGERS, authenticated_garbage), COUNT)
         await attack(raft, (*STRANGERS, authenticated_garbage), COUNT)
         await attack(metrics, STRANGERS[:8], COUNT)
-        # These ports never buffer a large request, so their peak is limited too.
+        # No attack has sent a large request yet, so the free pages count too.
         grown = memory_bytes(pid) - memory
         await attack(control, (*STRANGERS, *INSIDERS, *INSIDERS), COUNT)
         await wait_for_connections_closed(pid, files)
-        leaked = await measure_used_bytes(pid, tmp_path / "trim.py") - used
+        leaked = await measure_used_bytes(pid, tmp_path / "trim.py") - memory
         print(
-            f"{3 * COUNT} connections: memory {grown / 2**20:+.0f} MiB, in use "
+            f"{4 * COUNT} connections: memory {grown / 2**20:+.0f} MiB, in use "
             f"{leaked / 2**20:+.0f} MiB, {open_files(pid)} files ({files} before)"
         )
         assert grown < GROWTH_LIMIT_BYTES
