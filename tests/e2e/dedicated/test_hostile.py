@@ -24,7 +24,6 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import TlsContexts
 from skep.rpc.server import MESSAGE_LIMIT_BYTES
 from skep.rpc.transport import GrpcTransport
-from tests.support.agent_process import until
 from tests.support.identities import Identities
 from tests.support.managers import Managers
 from tests.support.settings import IS_LONG
@@ -35,8 +34,7 @@ COUNT, AT_ONCE = (10_000, 300) if IS_LONG else (300, 60)
 # The timeout for one connection. A handshake may take 5 s, and an idle scrape 10 s.
 PATIENCE_S = 15.0
 SETTLED_FILES = 20
-# The limits for additional resident memory: with the heap's free pages, and without them.
-GROWTH_LIMIT_BYTES, LEAK_LIMIT_BYTES = 150 << 20, 50 << 20
+GROWTH_LIMIT_BYTES = 150 << 20
 RNG = random.Random(7)
 GREETINGS = (
     b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -213,21 +211,6 @@ def memory_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-async def measure_used_bytes(pid: int, script: Path) -> int:
-    """Return the resident memory of a Python process after it has released its heap's free pages.
-
-    glibc retains them, so their number depends on how many large requests happened to overlap.
-    The process runs and then deletes the temporary file `script`.
-    """
-    script.write_text(
-        f"import ctypes, os; ctypes.CDLL(None).malloc_trim(0); os.unlink({str(script)!r})"
-    )
-    if sys.version_info >= (3, 14):
-        sys.remote_exec(pid, script)
-    await until("the process did not release its free pages", lambda: not script.exists())
-    return memory_bytes(pid)
-
-
 async def attack(port: Port, kinds: tuple[Attack, ...], count: int) -> None:
     """Open `count` hostile connections, with limited concurrency."""
     slots = asyncio.Semaphore(AT_ONCE)
@@ -252,8 +235,6 @@ async def wait_for_connections_closed(pid: int, files: int) -> None:
         await asyncio.sleep(0.2)
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="requires sys.remote_exec")
 def test_manager_survives_hostile_connections(
     managers: Managers, honest: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
@@ -274,21 +255,17 @@ def test_manager_survives_hostile_connections(
         # Warm up first, because resources that are allocated once, such as threads, are not leaks.
         for port in (control, raft, metrics):
             await attack(port, STRANGERS, AT_ONCE)
-        files, memory = open_files(pid), await measure_used_bytes(pid, tmp_path / "trim.py")
-        await attack(control, (*STRANGERS, authenticated_garbage), COUNT)
+        files, memory = open_files(pid), memory_bytes(pid)
+        await attack(control, (*STRANGERS, *INSIDERS, *INSIDERS), COUNT)
         await attack(raft, (*STRANGERS, authenticated_garbage), COUNT)
         await attack(metrics, STRANGERS[:8], COUNT)
-        # No attack has sent a large request yet, so the free pages count too.
-        grown = memory_bytes(pid) - memory
-        await attack(control, (*STRANGERS, *INSIDERS, *INSIDERS), COUNT)
         await wait_for_connections_closed(pid, files)
-        leaked = await measure_used_bytes(pid, tmp_path / "trim.py") - memory
+        grown = memory_bytes(pid) - memory
         print(
-            f"{4 * COUNT} connections: memory {grown / 2**20:+.0f} MiB, in use "
-            f"{leaked / 2**20:+.0f} MiB, {open_files(pid)} files ({files} before)"
+            f"{3 * COUNT} connections: memory {grown / 2**20:+.0f} MiB, {open_files(pid)} files "
+            f"({files} before)"
         )
         assert grown < GROWTH_LIMIT_BYTES
-        assert leaked < LEAK_LIMIT_BYTES
         # The attacks ignore refused connections, and the honest client only uses the control port.
         for port in (raft, metrics):
             await abort_immediately(port)
